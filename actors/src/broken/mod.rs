@@ -232,6 +232,12 @@ rules! {
     TakeoverChecks,
     /// A delivery declares its receivers, and so shares their batch. Disabled: it runs alone.
     ReceiversDeclared,
+    /// A delivery runs at a replica of its receiver. Disabled: it runs at that of its sender.
+    RunsAtReceiver,
+    /// The deliveries of a hot entity run beside those to it. Disabled: they are forwarded.
+    HotSenderStays,
+    /// Every try after an unanswered one is suspect. Disabled: it is not.
+    UnansweredIsSuspect,
 }
 
 impl Rule {
@@ -308,6 +314,9 @@ impl Rule {
             | Rule::SuspectsHaveNoRank
             | Rule::TakeoverChecks
             | Rule::ReceiversDeclared
+            | Rule::RunsAtReceiver
+            | Rule::HotSenderStays
+            | Rule::UnansweredIsSuspect
             | Rule::LivesCompared => &[Replication::Quorum, Replication::Chain],
             Rule::TailConfirms
             | Rule::RegisterDecides

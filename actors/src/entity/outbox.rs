@@ -8,6 +8,7 @@
 
 mod deliveries;
 mod due_queue;
+mod forwarding;
 mod lags;
 mod offers;
 mod replicas;
@@ -16,6 +17,7 @@ mod schedule;
 mod subscriptions;
 mod turns;
 
+pub(crate) use forwarding::{FORWARDED_MAX, Forwarding};
 pub(crate) use replicas::Replicas;
 
 use crate::{
@@ -23,7 +25,7 @@ use crate::{
     common::{clock::Clock, log_limit::LogLimiter, metrics::Metrics},
     execution::Executor,
     flow::SpanLog,
-    messages::LocalGet,
+    messages::{FromNode, LocalGet},
     replica::{
         timer_index::{DueEntry, TimerIndex},
         watchers::WatchNotifier,
@@ -34,7 +36,7 @@ use actix::Recipient;
 use bytes::Bytes;
 use deliveries::RunningDeliveries;
 use due_queue::DueWork;
-use futures::future::join;
+use futures::future::join3;
 use offers::{JobOffer, JobOffers};
 use simpledynamo_data::{
     common::args::Failure,
@@ -44,12 +46,13 @@ use simpledynamo_data::{
     value::database::Database,
 };
 use simpledynamo_protocol::{
-    clients::interests::WorkersByName, execution::Body, outcome::CommandError,
+    clients::interests::WorkersByName, execution::Body, message::deliveries::DeliveryProgress,
+    outcome::CommandError,
 };
 use simpledynamo_protocol::{record::Key, ring::NodeId, time::WallMillis};
 use std::{cell::RefCell, rc::Rc, sync::Arc, time::Duration};
 use tokio::{
-    sync::watch,
+    sync::{mpsc, watch},
     task::yield_now,
     time::{Instant, sleep_until},
 };
@@ -81,6 +84,7 @@ pub(crate) struct Outbox {
     pub(crate) spans: SpanLog,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) log_limiter: LogLimiter,
+    pub(crate) forwarding: Forwarding,
     pub(crate) running: RunningDeliveries,
 }
 
@@ -94,28 +98,16 @@ struct Turn {
     /// Whether another node, or this one before its start, has left the work undone. The message
     /// may have stopped that node.
     is_suspect: bool,
-}
-
-/// The result of a command on an entity, from best to worst.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum DeliveryProgress {
-    /// A message or timer was tried, and the outcome is stored.
-    Made,
-    NothingDue,
-    Delayed,
-    UnknownMessage,
-}
-
-impl DeliveryProgress {
-    fn is_failure(self) -> bool {
-        self > DeliveryProgress::NothingDue
-    }
+    /// Whether the previous turn has failed, perhaps because of the node that ran its delivery.
+    follows_failure: bool,
 }
 
 impl Outbox {
-    pub(crate) async fn run(self) {
+    /// `inbox` has the peers' messages about forwarded deliveries.
+    pub(crate) async fn run(self, inbox: mpsc::Receiver<FromNode>) {
         let outbox = Rc::new(self);
-        join(outbox.clone().serve_due_entities(), outbox.serve_subscriptions()).await;
+        let serve_peers = outbox.clone().serve_peers(inbox);
+        join3(outbox.clone().serve_due_entities(), outbox.serve_subscriptions(), serve_peers).await;
     }
 
     async fn serve_due_entities(self: Rc<Self>) {

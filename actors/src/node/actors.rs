@@ -15,12 +15,12 @@ use crate::{
     coordinator::CoordinatorDeps,
     detector::{Detector, DetectorDeps},
     entity::{
-        outbox::{Outbox, Replicas},
+        outbox::{Forwarding, Outbox, Replicas},
         supervision::quarantine::QuarantineSync,
     },
     flow::{CommandLog, Recorder},
     membership::{Membership, MembershipDeps, StatusExchange},
-    messages::{ClientLinks, PageDeps, TransactionDeps},
+    messages::{ClientLinks, FromNode, PageDeps, TransactionDeps},
     notifier::Notifier,
     pages::{PageService, PageServiceDeps, WalkDeps, Walker},
     remote::RemoteService,
@@ -67,6 +67,12 @@ pub(super) struct Node {
     pub(super) remote: Rc<RemoteService>,
 }
 
+/// The channels on which the dispatcher passes messages of peers to tasks.
+pub(super) struct TaskInboxes {
+    pub(super) subscriptions: mpsc::Receiver<NodeId>,
+    pub(super) deliveries: mpsc::Receiver<FromNode>,
+}
+
 impl Node {
     pub(super) fn start_actors(&self, contexts: Contexts) {
         if self.state.settings.workers == 0 {
@@ -88,7 +94,7 @@ impl Node {
         contexts.notifier.run(self.notifier());
     }
 
-    pub(super) fn start_tasks(&self, subscriptions: mpsc::Receiver<NodeId>) -> JoinSet<()> {
+    pub(super) fn start_tasks(&self, inboxes: TaskInboxes) -> JoinSet<()> {
         let notifier = WatchNotifier {
             watched: self.state.watched.clone(),
             notifications: self.state.notifications.clone(),
@@ -100,13 +106,13 @@ impl Node {
         let outbox = self.outbox(notifier.clone());
         let quarantine = quarantine(&outbox);
         let mut tasks = JoinSet::new();
-        tasks.spawn_local(outbox.run());
+        tasks.spawn_local(outbox.run(inboxes.deliveries));
         tasks.spawn_local(quarantine.run());
         tasks.spawn_local(notifier.run());
         let prune = prune_after_changes(self.context().ring, self.addresses.replica.clone());
         // A further task could change the schedules of recorded simulation seeds.
         tasks.spawn_local(join(prune, self.remote.clone().run()).map(drop));
-        tasks.spawn_local(self.change_feed(subscriptions).run());
+        tasks.spawn_local(self.change_feed(inboxes.subscriptions).run());
         tasks.spawn_local(self.walker().run());
         tasks
     }
@@ -243,6 +249,11 @@ impl Node {
             spans,
             metrics,
             log_limiter: Default::default(),
+            forwarding: Forwarding::new(
+                self.bridge.sender(),
+                self.state.peers.clone(),
+                self.first_rpc(callers::OUTBOX),
+            ),
             running: Default::default(),
         }
     }

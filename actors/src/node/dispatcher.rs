@@ -15,7 +15,10 @@ use crate::{
     replica::ReplicaHandle,
     storage::{Identity, fatal::Fatal},
 };
-use simpledynamo_protocol::message::{MessageKind, RemoteCall, RemoteReply};
+use simpledynamo_protocol::message::{
+    MessageKind, RemoteCall, RemoteReply,
+    deliveries::{Deliver, Delivered},
+};
 use simpledynamo_protocol::{
     message::{Actor, Envelope, Message, News, Topic},
     node::{founding::FoundingClaim, incarnation::PeerRecollection},
@@ -25,7 +28,7 @@ use std::{
     rc::Rc,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
-use tokio::sync::broadcast;
+use tokio::sync::{broadcast, mpsc};
 
 #[derive(Clone)]
 pub(super) struct Dispatcher {
@@ -47,6 +50,7 @@ pub(super) struct Dispatcher {
     pub(super) recorder: Recorder,
     pub(super) pages: Arc<PageCache>,
     pub(super) remote: Rc<RemoteService>,
+    pub(super) outbox: mpsc::Sender<FromNode>,
 }
 
 impl Dispatcher {
@@ -139,6 +143,10 @@ impl Inbound for Dispatcher {
             }
             Actor::Client if matches!(message.tag(), RemoteCall::TAG | RemoteReply::TAG) => {
                 self.remote.receive(from, message, cause);
+            }
+            // The sender repeats its request if the channel is full.
+            Actor::Client if matches!(message.tag(), Deliver::TAG | Delivered::TAG) => {
+                drop(self.outbox.try_send(FromNode { from, message, cause, epoch }));
             }
             Actor::Client => self.for_clients(from, message),
         }

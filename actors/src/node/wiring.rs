@@ -2,7 +2,7 @@
 
 use super::{
     OpenedNode, StartError, Stopper,
-    actors::Node,
+    actors::{Node, TaskInboxes},
     addresses::{Addresses, Contexts},
     dispatcher::Dispatcher,
     state::{NOTIFICATIONS_MAX, NodeState, mark_damage},
@@ -11,6 +11,7 @@ use super::{
 use crate::{
     bridge::{Bridge, net::Net},
     common::context::NodeContext,
+    entity::outbox::FORWARDED_MAX,
     flow::{self, Recorder},
     messages::{ClientLinks, NodeHandle, RingLinks},
     remote::{RemoteDeps, RemoteService},
@@ -18,7 +19,6 @@ use crate::{
     storage::Store,
 };
 use actix::Addr;
-use simpledynamo_protocol::ring::NodeId;
 use std::{io, sync::Arc, thread::JoinHandle};
 use tokio::sync::{broadcast, mpsc};
 
@@ -51,13 +51,12 @@ pub(crate) async fn wire<N: Net>(
     let shards =
         workers.as_ref().map(|it| it.addresses().with_groups(state.settings.ring.groups()));
     let addresses = contexts.addresses(shards);
-    let (subscribe, subscriptions) = mpsc::channel(NOTIFICATIONS_MAX);
-    let node = connect(net, state, addresses, recorder, &queue, shared, subscribe).await?;
+    let (node, inboxes) = connect(net, state, addresses, recorder, &queue, shared).await?;
 
     // The writer exits only when every clone of its queue is dropped.
     let threads = workers.map(|workers| workers.run(&node.shard_parts(queue)));
     node.start_actors(contexts);
-    let tasks = node.start_tasks(subscriptions);
+    let tasks = node.start_tasks(inboxes);
     let writer = drive(writer, node.addresses.replica.clone())?;
     let handle = handle(&node);
     let Node { state, addresses, bridge, recorder, .. } = node;
@@ -86,8 +85,9 @@ async fn connect<N: Net>(
     recorder: Recorder,
     queue: &Queue,
     shared: Arc<Shared>,
-    subscribe: mpsc::Sender<NodeId>,
-) -> Result<Node, StartError> {
+) -> Result<(Node, TaskInboxes), StartError> {
+    let (subscribe, subscriptions) = mpsc::channel(NOTIFICATIONS_MAX);
+    let (outbox, deliveries) = mpsc::channel(FORWARDED_MAX);
     let NodeState { settings, context, .. } = &state;
     let bridge = Bridge::default();
     let locals = addresses.locals(&recorder);
@@ -111,6 +111,7 @@ async fn connect<N: Net>(
     });
     let dispatcher = Dispatcher {
         remote: remote.clone(),
+        outbox,
         me: context.me,
         ring: context.ring.clone(),
         clients: clients.clone(),
@@ -129,7 +130,9 @@ async fn connect<N: Net>(
     let ring = context.ring.get();
     let bridge = bridge.start(net, (settings, &ring), state.myself, &recorder, dispatcher).await?;
     let commands = flow::CommandLog::new(context.me, context.incarnation, &recorder);
-    Ok(Node { state, clients, addresses, replica, shared, bridge, recorder, commands, remote })
+    let node =
+        Node { state, clients, addresses, replica, shared, bridge, recorder, commands, remote };
+    Ok((node, TaskInboxes { subscriptions, deliveries }))
 }
 
 fn handle(node: &Node) -> NodeHandle {

@@ -194,6 +194,19 @@ fn ring_examples(rpc: RpcId) -> Vec<Message> {
         .into(),
         Backlog { is_growing: true }.into(),
         Holding { op: OpId { router: NodeId(5554), incarnation: 2, seq: 300 }, attempt: 2 }.into(),
+        deliveries::Deliver {
+            sender: "a/x".into(),
+            rpc,
+            receivers: vec!["b/y".into()],
+            is_suspect: true,
+        }
+        .into(),
+        deliveries::Delivered {
+            sender: "a/x".into(),
+            rpc,
+            progress: Some(deliveries::DeliveryProgress::UnknownMessage),
+        }
+        .into(),
     ]
 }
 
@@ -371,6 +384,8 @@ const GOLDEN: &[(u16, &str, &str)] = &[
     (86, "RangeLists", "110000005600b573afc40a01020aac020001020106"),
     (87, "Backlog", "08000000570010f2018e0101"),
     (88, "Holding", "0d0000005800e23342a506b22b02ac0202"),
+    (89, "Deliver", ""),
+    (90, "Delivered", ""),
 ];
 
 /// Returns example traces, each with its hex frame around the empty message [`Missed`].

@@ -65,6 +65,8 @@ pub mod callers {
     pub const MOVER: u64 = 11;
     /// The caller id of calls to remote actors.
     pub const REMOTE: u64 = 12;
+    /// The caller id of forwarded deliveries.
+    pub const OUTBOX: u64 = 13;
     /// The caller id of a node's first coordinator. Further coordinators take the following ids.
     pub const FIRST_COORDINATOR: u64 = 16;
 
@@ -83,7 +85,7 @@ pub mod callers {
             PAGES => Actor::Pages,
             RING => Actor::Ring,
             MOVER => Actor::Mover,
-            REMOTE => Actor::Client,
+            REMOTE | OUTBOX => Actor::Client,
             _ => Actor::Coordinator,
         }
     }

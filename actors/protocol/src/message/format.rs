@@ -37,11 +37,13 @@ pub enum DataFormat {
     Runs,
     /// Entities with tables.
     Tables,
+    /// Deliveries that run at a replica of their receiver. Stored data does not change.
+    Forwarding,
 }
 
 impl DataFormat {
     /// The newest format that this version can read.
-    pub const NEWEST: DataFormat = DataFormat::Tables;
+    pub const NEWEST: DataFormat = DataFormat::Forwarding;
 
     /// The number in status reports and ring maps. A newer peer may report an unknown number.
     #[must_use]
@@ -61,7 +63,7 @@ impl DataFormat {
             Self::Chunks => DirectoryFormat(8),
             Self::Multicast => DirectoryFormat(9),
             Self::Groups | Self::Runs => DirectoryFormat(10),
-            Self::Tables => DirectoryFormat(11),
+            Self::Tables | Self::Forwarding => DirectoryFormat(11),
         }
     }
 }
@@ -121,6 +123,7 @@ mod tests {
             Groups,
             Runs,
             Tables,
+            Forwarding,
         ];
         // A new format does not compile until it has an arm here. Add it to `formats`, too.
         let numbers = |format| match format {
@@ -136,6 +139,7 @@ mod tests {
             Groups => (9, 10),
             Runs => (10, 10),
             Tables => (11, 11),
+            Forwarding => (12, 11),
         };
         for format in formats {
             assert_eq!((format.wire(), format.directory().0), numbers(format), "{format:?}");

@@ -10,6 +10,8 @@ mod anti_entropy;
 mod backup;
 pub mod chain;
 mod clients;
+#[doc(hidden)]
+pub mod deliveries;
 mod display;
 #[doc(hidden)]
 pub mod encoding;

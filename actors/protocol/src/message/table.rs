@@ -6,6 +6,7 @@ use super::{
     anti_entropy::*,
     backup::*,
     clients::*,
+    deliveries::{Deliver, Delivered},
     extension,
     leases::*,
     pages::*,
@@ -325,6 +326,9 @@ messages! {
     87 Backlog: Membership -> Membership, ANY_ORDER;
     // Requests that wait at a busy key.
     88 Holding: Coordinator -> Router, ANY_ORDER;
+    // Forwarded deliveries.
+    89 Deliver:   Client -> Client, ANY_ORDER;
+    90 Delivered: Client -> Client, ANY_ORDER;
 }
 
 impl Message {

@@ -93,17 +93,23 @@ impl Outbox {
         receivers: &[Bytes],
         turn: &mut Turn,
     ) -> DeliveryProgress {
-        if receivers.len() > DECLARED_MAX || turn.is_forced {
-            return self.multicast(sender, *turn).await;
-        }
-        let receivers = stored_keys(sender, receivers);
-        let progress = self.deliver_here(sender, &receivers, turn.is_suspect).await;
-        match receivers.get(..1).filter(|_| receivers.len() > 1) {
-            // An unavailable receiver must not delay the messages before its own.
-            Some(first) if progress == DeliveryProgress::Delayed => {
-                self.deliver_here(sender, first, turn.is_suspect).await
+        if receivers.len() > DECLARED_MAX {
+            let progress = self.multicast(sender, Turn { is_forced: false, ..*turn }).await;
+            if progress != DeliveryProgress::UnknownMessage {
+                return progress;
             }
-            _ => progress,
+        }
+        let receivers = stored_keys(sender, receivers.get(..DECLARED_MAX).unwrap_or(receivers));
+        match (self.route(sender, &receivers, turn).await, receivers.split_at_checked(1)) {
+            // An unavailable receiver must not delay the messages before its own.
+            (DeliveryProgress::Delayed, Some((first, [_, ..]))) => {
+                self.route(sender, first, turn).await
+            }
+            // A message becomes a dead letter only after all candidates have just declined it.
+            (DeliveryProgress::UnknownMessage, _) if turn.is_forced => {
+                self.multicast(sender, *turn).await
+            }
+            (progress, _) => progress,
         }
     }
 

@@ -51,6 +51,11 @@ impl Replicas {
         Some(rank(replicas.get(..position)?, &self.suspected.borrow()))
     }
 
+    pub(super) fn unsuspected(&self, key: &Key) -> Vec<NodeId> {
+        let (ring, suspected) = (self.ring.get(), self.suspected.borrow());
+        ring.replicas_of_key(key).iter().copied().filter(|it| !suspected.contains(it)).collect()
+    }
+
     pub(super) fn is_first(&self, key: &Key) -> bool {
         self.ring.get().replicas_of_key(key).first() == Some(&self.me)
     }
