@@ -6,6 +6,7 @@ use simpledynamo_data::entity::{
     names, subscriptions,
     topics::{self, TopicPage},
 };
+use simpledynamo_data::types::StoredEntity;
 use simpledynamo_protocol::{
     command::{Context, Reply, apply},
     record::{Datum, Key, Record},
@@ -13,9 +14,14 @@ use simpledynamo_protocol::{
 };
 use std::collections::BTreeSet;
 
-/// Like [`Datum::due_at`], without the timers that store subscriptions.
+/// Like [`Datum::due_at`], without the timers that store subscriptions, and without the expiry of
+/// idempotency keys.
 pub(super) fn due_at(stored: &Datum) -> Option<WallMillis> {
-    stored.due_at().filter(|at| *at != subscriptions::TIMER_AT)
+    let mut due = stored.due_at()?;
+    if stored.has_idempotency_tables() {
+        due = StoredEntity::without_tables(stored)?.next_message_due();
+    }
+    Some(due).filter(|at| ![subscriptions::TIMER_AT, WallMillis::MAX].contains(at))
 }
 
 impl World {

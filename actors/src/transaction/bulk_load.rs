@@ -67,6 +67,7 @@ impl Transactions {
             value_bytes_max: if is_entity { value_bytes_max } else { context.largest_value() },
             paging: context.paging.ok_or(DISABLED)?,
             may_overflow: context.chunked_bytes_max > 0,
+            may_have_idempotency_tables: context.stores_idempotency_tables,
         };
         // A load has few requests in flight, and its later steps must not wait with the key reserved.
         let demand = Demand { keys: 1, is_write: true };

@@ -38,7 +38,8 @@ pub fn format_for(key: &[u8], record: &Record) -> DataFormat {
     let has_chunks =
         record.datum.has_chunks() || format_of_pages(record.new_pages()) == DataFormat::Chunks;
     let format = if record.datum.has_tables() {
-        DataFormat::Tables
+        let has_keys = record.datum.has_idempotency_tables();
+        if has_keys { DataFormat::IdempotencyTables } else { DataFormat::Tables }
     } else if record.datum.has_compact_entity() {
         DataFormat::Multicast
     } else if has_chunks || Database::of(key).1.is_empty() {

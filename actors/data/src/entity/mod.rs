@@ -79,7 +79,7 @@ pub(crate) const EXISTS: &str = "entity|exists";
 pub(crate) const RETRY: &str = "entity|retry";
 /// `KEY LEASE REASON`: see [`jobs::bury`].
 pub(crate) const BURY: &str = "entity|bury";
-/// `KEY`: fires the due timers; see [`wake`].
+/// `KEY`: fires the due timers, and drops expired idempotency tables; see [`wake`].
 pub(crate) const WAKE: &str = "entity|wake";
 /// `KEY [FORCE] [DECLARED] [LIMIT]`: delivers outgoing messages, by default one; see [`deliver`].
 pub(crate) const DELIVER: &str = "entity|deliver";
@@ -95,6 +95,9 @@ pub const DISABLED: &str = "REFUSED - not applied: entities are disabled until e
 /// The reason for a refusal during a rolling upgrade, while some nodes may not support tables.
 pub const TABLES_DISABLED: &str =
     "tables are disabled until every node has reported a version that supports them";
+/// The same for the restore of an entity with idempotency tables.
+pub const IDEMPOTENCY_TABLES_DISABLED: &str =
+    "the entity has more idempotency keys than an older node can read: upgrade every node first";
 /// The error of a transaction that another node may be able to run.
 pub const UNKNOWN_AT_NODE: &str =
     "REFUSED - not applied: this node does not know the type of the entity, or the message for it";
@@ -270,6 +273,7 @@ pub fn deliver(key: &[u8]) -> [Bytes; 2] {
 pub struct DueParts {
     /// The receivers whose next message is due, in the order of the outbox.
     pub receivers: Vec<Bytes>,
+    /// Whether [`wake`] has work.
     pub has_timer: bool,
 }
 
@@ -280,7 +284,8 @@ impl DueParts {
         let due = entity.outbox_heads().filter(|(_, it)| it.not_before <= now);
         DueParts {
             receivers: due.map(|(_, it)| it.to.clone()).collect(),
-            has_timer: entity.timers.iter().any(|timer| timer.at <= now),
+            has_timer: entity.timers.iter().any(|timer| timer.at <= now)
+                || entity.has_expired_table(now),
         }
     }
 }

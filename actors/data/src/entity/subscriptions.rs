@@ -9,9 +9,7 @@ use super::{
 };
 use crate::{
     types::StoredEntity,
-    value::{
-        COMPACT_ENTITY, Datum, EXTENDED_ENTITY, Key, NEVER, WallMillis, entity_due, packed::Packer,
-    },
+    value::{Datum, EntityMarker, Key, NEVER, WallMillis, entity_due, packed::Packer},
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -114,9 +112,8 @@ pub fn timer(topic: &[u8], message: &'static str, after: Option<u64>) -> Timer {
 #[must_use]
 pub fn may_be_in_encoded(entity: &[u8]) -> bool {
     let after_state = || {
-        let rest = entity_due(entity).and(entity.get(size_of::<WallMillis>()..))?;
         // The plain encoding has no named timers.
-        let rest = rest.strip_prefix(&EXTENDED_ENTITY).or(rest.strip_prefix(&COMPACT_ENTITY))?;
+        let (_, rest) = entity_due(entity).and(EntityMarker::split(entity))?;
         let (_version_and_state, rest) = postcard::take_from_bytes::<(u64, &[u8])>(rest).ok()?;
         Some(rest)
     };

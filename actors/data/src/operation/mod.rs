@@ -287,6 +287,9 @@ pub struct Context {
     /// Whether every node reads entities with tables.
     #[doc(hidden)]
     pub stores_tables: bool,
+    /// Whether every node reads entities with idempotency tables.
+    #[doc(hidden)]
+    pub stores_idempotency_tables: bool,
     /// The size limit of a string or element in chunks. 0 until every node reads chunks.
     #[doc(hidden)]
     pub chunked_bytes_max: usize,
@@ -310,6 +313,7 @@ impl Context {
             extends_entities: false,
             compacts_outboxes: false,
             stores_tables: false,
+            stores_idempotency_tables: false,
             chunked_bytes_max: 0,
             micros: 0,
         }

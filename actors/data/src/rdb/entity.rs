@@ -8,7 +8,7 @@ use super::{file::AUXILIARY, source::Source};
 use crate::types::{
     KeyData, StoredEntity,
     packed::{Packer, Unpacker},
-    tables::{StoredTables, TablesBuilder, total_rows},
+    tables::{StoredTables, TablesBuilder},
     tree::{Element, ScanOrder, TreeResult},
 };
 use bytes::Bytes;
@@ -47,8 +47,7 @@ pub(super) fn read(header: &[u8], from: &mut Source) -> Option<KeyData> {
     let header = Unpacker::from(Bytes::copy_from_slice(header));
     let (mut entity, directory) = StoredEntity::read_header(header)?;
     if let Some(directory) = directory {
-        total_rows(&directory)?;
-        let mut builder = TablesBuilder::new(directory);
+        let mut builder = TablesBuilder::new(&directory, &entity.idempotency_tables);
         while !builder.is_complete() {
             if from.byte()? != AUXILIARY || from.text()? != ROWS_FIELD {
                 return None;
@@ -61,7 +60,8 @@ pub(super) fn read(header: &[u8], from: &mut Source) -> Option<KeyData> {
             }
             builder.append(elements)?;
         }
-        entity.tables = Some(builder.finish()?);
+        entity.tables =
+            Some(StoredTables::open(directory, &entity.idempotency_tables, builder.finish())?);
     }
     Some(KeyData::Entity(Rc::new(entity)))
 }

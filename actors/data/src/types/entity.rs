@@ -9,17 +9,24 @@
 //!
 //! An entity with [tables](super::tables) is paged, in data format 11. Its header is any of these
 //! encodings, followed by the directory.
+//!
+//! In data format 12, a further bit in the marker announces the list of the
+//! [idempotency tables](super::tables::IdempotencyTables). It precedes the directory, which may then
+//! be empty.
 
 use super::interner::Interner;
 use super::{
     delivery_kind::DeliveryKind,
     packed::{Packer, Unpacker},
     span_id::SpanId,
-    tables::{self, Directory, StoredTables},
+    tables::{self, Directory, IdempotencyTables, StoredTables},
+    tree::TreeResult,
 };
-use crate::value::{COMPACT_ENTITY, Datum, EXTENDED_ENTITY, NEVER, WallMillis};
+use crate::value::{Datum, EntityMarker, NEVER, WallMillis};
 use bytes::Bytes;
 use std::collections::{BTreeSet, VecDeque};
+
+pub use super::tables::IdempotencyRecord;
 
 /// More than the encoding adds to the byte strings of an entity, a message, a timer or a record.
 const OVERHEAD_BYTES: usize = 96;
@@ -61,17 +68,6 @@ pub struct Timer {
     pub delivery: DeliveryState,
 }
 
-/// The result of a message with an idempotency key, kept to answer repetitions.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct IdempotencyRecord {
-    pub id: Bytes,
-    /// When the message was handled.
-    pub at: WallMillis,
-    pub reply: Bytes,
-    /// A hash of the message, or 0 if it is not known.
-    pub digest: u64,
-}
-
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoredEntity {
     /// The version of the entity type that wrote the state.
@@ -83,6 +79,8 @@ pub struct StoredEntity {
     pub timers: Vec<Timer>,
     /// Oldest first.
     pub idempotency: VecDeque<IdempotencyRecord>,
+    /// Lists the further records, which are rows of `tables`.
+    pub idempotency_tables: IdempotencyTables,
     /// Until this time, further idempotency records may exist under keys of their own.
     pub spilled_until: WallMillis,
     /// Whether the entity has no state. It is stored only for its outbox or its records.
@@ -123,10 +121,21 @@ impl StoredEntity {
     }
 
     /// Removes the state, the rows and the timers. Outgoing messages and idempotency records stay.
-    pub(crate) fn end(&mut self) {
+    pub(crate) fn end(&mut self) -> TreeResult<()> {
         (self.version, self.state, self.has_ended) = (0, Bytes::new(), true);
         self.timers.clear();
-        self.tables = None;
+        self.tables = self.tables.take().map(StoredTables::cleared).transpose()?.flatten();
+        Ok(())
+    }
+
+    /// Whether [`StoredEntity::drop_expired_records`] would drop a table.
+    pub(crate) fn has_expired_table(&self, now: WallMillis) -> bool {
+        self.idempotency_tables.expiries().any(|at| at <= now)
+    }
+
+    pub(crate) fn drop_expired_records(&mut self, now: WallMillis) -> TreeResult<()> {
+        self.idempotency.retain(|record| record.expires_at() > now);
+        self.idempotency_tables.drop_expired(&mut self.tables, now)
     }
 
     /// The first message to each receiver, with its position. Later ones must wait for it.
@@ -136,12 +145,18 @@ impl StoredEntity {
     }
 
     /// Returns when the next timer or message is due. A message without a backoff is due at 0.
-    fn due(&self) -> WallMillis {
+    #[must_use]
+    pub fn next_message_due(&self) -> WallMillis {
         if self.outbox.front().is_some_and(|first| first.not_before == 0) {
             return 0;
         }
         let messages = self.outbox_heads().map(|(_, outgoing)| outgoing.not_before);
         self.timers.iter().map(|timer| timer.at).chain(messages).min().unwrap_or(NEVER)
+    }
+
+    /// Also covers the next expiry of an idempotency table, which an idle entity must notice.
+    fn due(&self) -> WallMillis {
+        self.idempotency_tables.expiries().fold(self.next_message_due(), WallMillis::min)
     }
 
     /// Always returns 1, because an entity exists even if its state is empty.
@@ -163,6 +178,7 @@ impl StoredEntity {
             .chain(self.timers.iter().map(|it| it.message.len() + it.body.len() + it.name.len()))
             .chain(self.idempotency.iter().map(|it| it.id.len() + it.reply.len()))
             .chain(directory.map(String::len))
+            .chain(std::iter::repeat_n(0, self.idempotency_tables.expiries().count()))
             .chain([self.state.len()]);
         if bound.clone().map(|bytes| bytes + OVERHEAD_BYTES).sum::<usize>() <= max {
             return None;
@@ -186,6 +202,7 @@ impl StoredEntity {
         self.has_ended
             || self.is_compact
             || self.spilled_until != 0
+            || !self.idempotency_tables.is_empty()
             || !self.outbox.iter().all(is_plain_message)
             || !self.timers.iter().all(is_plain_timer)
             || self.idempotency.iter().any(|record| record.digest != 0)
@@ -195,7 +212,8 @@ impl StoredEntity {
         let is_extended = self.is_extended();
         to.fixed64(self.due());
         if is_extended {
-            to.raw(if self.is_compact { &COMPACT_ENTITY } else { &EXTENDED_ENTITY });
+            let has_idempotency_tables = !self.idempotency_tables.is_empty();
+            to.raw(&EntityMarker { is_compact: self.is_compact, has_idempotency_tables }.encode());
         }
         to.number(self.version);
         to.bytes(&self.state);
@@ -244,6 +262,9 @@ impl StoredEntity {
             delivery.write_to(to);
         }
         self.idempotency.iter().for_each(|record| to.number(record.digest));
+        if !self.idempotency_tables.is_empty() {
+            self.idempotency_tables.write_to(to);
+        }
     }
 
     pub(super) fn read_from(from: Unpacker) -> Option<StoredEntity> {
@@ -254,8 +275,9 @@ impl StoredEntity {
     /// Decodes an entity without its tables, and their directory if one follows.
     pub(crate) fn read_header(mut from: Unpacker) -> Option<(StoredEntity, Option<Directory>)> {
         let due = from.fixed64()?;
-        let is_compact = from.skip(&COMPACT_ENTITY);
-        let is_extended = is_compact || from.skip(&EXTENDED_ENTITY);
+        let marker = EntityMarker::ALL.into_iter().find(|marker| from.skip(&marker.encode()));
+        let is_extended = marker.is_some();
+        let EntityMarker { is_compact, has_idempotency_tables } = marker.unwrap_or_default();
         let (version, state) = (from.number()?, from.bytes()?);
         let mut entity = StoredEntity { version, state, is_compact, ..StoredEntity::default() };
         let mut strings = Interner::default();
@@ -276,9 +298,16 @@ impl StoredEntity {
         if is_extended {
             entity.read_extension(&mut from)?;
         }
-        let directory = match from.end(()) {
+        if has_idempotency_tables {
+            entity.idempotency_tables = IdempotencyTables::read_from(&mut from)?;
+        }
+        let is_valid = |directory: &Directory| match directory.is_empty() {
+            true => has_idempotency_tables,
+            false => !entity.has_ended,
+        };
+        let directory = match from.end(()).filter(|()| !has_idempotency_tables) {
             Some(()) => None,
-            None => Some(tables::read_directory(from).filter(|_| !entity.has_ended)?),
+            None => Some(tables::read_directory(from).filter(is_valid)?),
         };
         (entity.due() == due && entity.is_extended() == is_extended).then_some((entity, directory))
     }

@@ -90,7 +90,8 @@ impl Pageable for Entity {
     fn open(header: Unpacker, trees: Vec<Tree>) -> Option<Entity> {
         let [tree] = trees.try_into().ok()?;
         let (entity, directory) = Entity::read_header(header)?;
-        Some(Entity { tables: Some(tables::StoredTables::open(directory?, tree)?), ..entity })
+        let tables = tables::StoredTables::open(directory?, &entity.idempotency_tables, tree)?;
+        Some(Entity { tables: Some(tables), ..entity })
     }
 
     fn trees(&self) -> Vec<&Tree> {

@@ -171,11 +171,35 @@ pub fn entity_due(stored: &[u8]) -> Option<WallMillis> {
     stored.first_chunk().copied().map(WallMillis::from_le_bytes).filter(|at| *at != NEVER)
 }
 
-/// Follows the due time of an entity in the extended encoding. It is an invalid varint, so versions
-/// before data format 5 cannot misread the entity.
-pub(crate) const EXTENDED_ENTITY: [u8; 2] = [0x80, 0];
-/// Like [`EXTENDED_ENTITY`], for the compact encoding of data format 9.
-pub(crate) const COMPACT_ENTITY: [u8; 2] = [0x81, 0];
+/// The two bytes that follow the due time of an entity in the extended encoding. They are an invalid
+/// varint, so versions before data format 5 cannot misread the entity.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct EntityMarker {
+    /// From data format 9 on.
+    pub(crate) is_compact: bool,
+    /// From data format 12 on.
+    pub(crate) has_idempotency_tables: bool,
+}
+
+impl EntityMarker {
+    pub(crate) const ALL: [EntityMarker; 4] = [
+        EntityMarker { is_compact: false, has_idempotency_tables: false },
+        EntityMarker { is_compact: true, has_idempotency_tables: false },
+        EntityMarker { is_compact: false, has_idempotency_tables: true },
+        EntityMarker { is_compact: true, has_idempotency_tables: true },
+    ];
+
+    pub(crate) fn encode(self) -> [u8; 2] {
+        [0x80 | u8::from(self.is_compact) | u8::from(self.has_idempotency_tables) << 1, 0]
+    }
+
+    /// Returns the marker of an encoded entity, and the bytes behind it.
+    #[inline]
+    pub(crate) fn split(stored: &[u8]) -> Option<(EntityMarker, &[u8])> {
+        let (bytes, rest) = stored.get(size_of::<WallMillis>()..)?.split_first_chunk()?;
+        Some((EntityMarker::ALL.into_iter().find(|marker| marker.encode() == *bytes)?, rest))
+    }
+}
 
 /// The inverse of `escape_ascii`. `None` if `text` is malformed.
 fn unescape(text: &[u8]) -> Option<Vec<u8>> {
@@ -350,7 +374,7 @@ impl Datum {
     #[doc(hidden)]
     #[must_use]
     pub fn has_extended_entity(&self) -> bool {
-        self.has_entity_marker(EXTENDED_ENTITY)
+        self.has_entity_marker(|_| true)
     }
 
     /// Whether the contents or an intent hold an entity in the compact encoding.
@@ -358,22 +382,27 @@ impl Datum {
     #[must_use]
     #[inline]
     pub fn has_compact_entity(&self) -> bool {
-        self.has_entity_marker(COMPACT_ENTITY)
+        self.has_entity_marker(|marker| marker.is_compact)
     }
 
-    fn has_entity_marker(&self, marker: [u8; 2]) -> bool {
+    /// Whether the contents or an intent hold an entity with idempotency tables.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_idempotency_tables(&self) -> bool {
+        self.has_entity_marker(|marker| marker.has_idempotency_tables)
+    }
+
+    fn has_entity_marker(&self, test: fn(EntityMarker) -> bool) -> bool {
         match self {
-            Datum::Packed { kind: CollectionType::Entity, value, .. } => {
-                value.get(8..10) == Some(&marker)
+            Datum::Packed { .. } | Datum::Paged { .. } => {
+                let split = self.entity_header().and_then(|header| EntityMarker::split(header));
+                split.is_some_and(|(marker, _)| test(marker))
             }
             Datum::Locked(locked) => {
                 let writes = locked.intents.iter().filter_map(|intent| intent.write.as_ref());
-                writes.chain([&locked.datum]).any(|datum| datum.has_entity_marker(marker))
+                writes.chain([&locked.datum]).any(|datum| datum.has_entity_marker(test))
             }
-            Datum::Live { .. }
-            | Datum::Packed { .. }
-            | Datum::Paged { .. }
-            | Datum::Tombstone { .. } => false,
+            Datum::Live { .. } | Datum::Tombstone { .. } => false,
         }
     }
 

@@ -39,11 +39,13 @@ pub enum DataFormat {
     Tables,
     /// Deliveries that run at a replica of their receiver. Stored data does not change.
     Forwarding,
+    /// Entities with idempotency keys in their pages.
+    IdempotencyTables,
 }
 
 impl DataFormat {
     /// The newest format that this version can read.
-    pub const NEWEST: DataFormat = DataFormat::Forwarding;
+    pub const NEWEST: DataFormat = DataFormat::IdempotencyTables;
 
     /// The number in status reports and ring maps. A newer peer may report an unknown number.
     #[must_use]
@@ -64,6 +66,7 @@ impl DataFormat {
             Self::Multicast => DirectoryFormat(9),
             Self::Groups | Self::Runs => DirectoryFormat(10),
             Self::Tables | Self::Forwarding => DirectoryFormat(11),
+            Self::IdempotencyTables => DirectoryFormat(12),
         }
     }
 }
@@ -124,6 +127,7 @@ mod tests {
             Runs,
             Tables,
             Forwarding,
+            IdempotencyTables,
         ];
         // A new format does not compile until it has an arm here. Add it to `formats`, too.
         let numbers = |format| match format {
@@ -140,6 +144,7 @@ mod tests {
             Runs => (10, 10),
             Tables => (11, 11),
             Forwarding => (12, 11),
+            IdempotencyTables => (13, 12),
         };
         for format in formats {
             assert_eq!((format.wire(), format.directory().0), numbers(format), "{format:?}");

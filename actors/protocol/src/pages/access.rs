@@ -55,6 +55,7 @@ pub trait PageStore: Send + Sync {
             extends_entities: self.data_format() >= DataFormat::Supervision.wire(),
             compacts_outboxes: self.data_format() >= DataFormat::Multicast.wire(),
             stores_tables: self.data_format() >= DataFormat::Tables.wire(),
+            stores_idempotency_tables: self.data_format() >= DataFormat::IdempotencyTables.wire(),
             chunked_bytes_max: self.chunked_bytes_max(),
             ..context
         }

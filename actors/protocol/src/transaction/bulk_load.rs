@@ -15,9 +15,10 @@ use bytes::Bytes;
 use simpledynamo_data::types::tree::spill;
 use simpledynamo_data::value::key_groups::{ENTITY_IN_GROUP, KeyGroups};
 use simpledynamo_data::{
+    entity::IDEMPOTENCY_TABLES_DISABLED,
     types::{
         Hash, KeyData, List, Set, SortedSet, StoredEntity, Stream,
-        tables::{TABLES_MAX, table_of},
+        tables::{TABLES_MAX, row_counts, table_of},
         tree::{Element, Pager, Tree},
     },
     value::{CollectionType, Datum, Key, Value, WallMillis, intent::TxnId, root::PagedRoot},
@@ -51,6 +52,8 @@ pub struct LoadTarget {
     pub paging: &'static Paging,
     /// Whether every node reads overflow pages.
     pub may_overflow: bool,
+    /// Whether every node reads idempotency tables.
+    pub may_have_idempotency_tables: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -199,7 +202,8 @@ impl<'a> TreeBuilder<'a> {
             return Err(text.into());
         }
         if self.target.kind == CollectionType::Entity {
-            let table = table_of(&element.key).filter(|_| self.table_rows.len() <= TABLES_MAX);
+            // The idempotency tables are far fewer than the user's may be.
+            let table = table_of(&element.key).filter(|_| self.table_rows.len() <= 2 * TABLES_MAX);
             *self.table_rows.entry(table.ok_or(INVALID)?.to_owned()).or_default() += 1;
         }
         let is_in_order = match self.target.kind {
@@ -243,14 +247,13 @@ impl<'a> TreeBuilder<'a> {
             CollectionType::Hash => content.collection::<Hash>().is_some(),
             CollectionType::Stream => content.collection::<Stream>().is_some(),
             CollectionType::Entity => {
-                let tables = content.collection::<StoredEntity>().and_then(|it| it.tables.as_ref());
-                tables.is_some_and(|tables| {
-                    tables
-                        .directory()
-                        .iter()
-                        .map(|(name, info)| (name, &info.rows))
-                        .eq(&self.table_rows)
-                })
+                let entity = content.collection::<StoredEntity>().ok_or(INVALID)?;
+                let hidden = &entity.idempotency_tables;
+                if !hidden.is_empty() && !self.target.may_have_idempotency_tables {
+                    return Err(format!("ERR {IDEMPOTENCY_TABLES_DISABLED}").into());
+                }
+                let counts = entity.tables.as_ref().map(|it| row_counts(it.directory(), hidden));
+                counts.is_some_and(|counts| counts.into_iter().eq(self.table_rows))
             }
         };
         let header_bytes_max = match self.target.kind {

@@ -114,8 +114,14 @@ pub(super) fn reply(exec: &Execution, reports: Vec<Frame>) -> Frame {
 pub(super) fn wake(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, force @ ..] = args else { return Err(arity_error(args).into()) };
     let mut reports = Vec::new();
-    // A postponed timer counts as progress, or the outbox would back off.
-    let mut postponed = None;
+    // A dropped table and a postponed timer count as progress, or the outbox would back off.
+    let mut progress = None;
+    if load(exec, key)?.has_expired_table(exec.wall()) {
+        let mut entity = Rc::unwrap_or_clone(load(exec, key)?);
+        entity.drop_expired_records(exec.wall())?;
+        store(exec, key, entity)?;
+        progress = Some(Frame::Nil);
+    }
     // A failure ends the command, because it may have taken a second.
     let may_continue =
         |last: &DeliveryReport| last.outcome == DeliveryOutcome::Handled || last.awaits_upgrade();
@@ -137,7 +143,7 @@ pub(super) fn wake(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         let timer = entity.timers.remove(index);
         if let Some(at) = held_until(exec.wall(), || ObservedMessage::timer(key, &timer)) {
             entity.timers.push(Timer { at, ..timer });
-            postponed = Some(Frame::Nil);
+            progress = Some(Frame::Nil);
             store(exec, key, entity)?;
             continue;
         }
@@ -146,7 +152,7 @@ pub(super) fn wake(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
             report => reports.push(report?),
         }
     }
-    Ok(reply(exec, reports.into_iter().map(DeliveryReport::into_frame).chain(postponed).collect()))
+    Ok(reply(exec, reports.into_iter().map(DeliveryReport::into_frame).chain(progress).collect()))
 }
 
 /// Fires a timer that has been removed from `entity`, and stores the result.
@@ -164,7 +170,7 @@ fn fire(
     let (name, period) = (timer.name.clone(), timer.period);
     let mut letter = DeadLetter { timer: name, period, ..describe(exec, key, &outgoing) };
     if timer.name == END_TIMER {
-        entity.end();
+        entity.end()?;
         store(exec, key, entity)?;
         letter.message = timer.name;
         return Ok(DeliveryReport { outcome: DeliveryOutcome::Handled, letter });

@@ -245,7 +245,7 @@ fn add_effects(
     }
     choose_encoding(exec, entity)?;
     if ends {
-        entity.end();
+        entity.end()?;
     }
     Ok(())
 }

@@ -1,7 +1,9 @@
 //! Idempotency keys: an entity handles a message with a given id once, and then repeats its reply.
 //!
-//! The entity holds the first records itself. Further ones are *spilled* to keys of their own,
-//! which expire. A message with an id then needs a transaction, but their number has no limit.
+//! The entity holds the first records and those of producers inline. Further ones go into its
+//! [idempotency tables](crate::types::tables::IdempotencyTables). Until all nodes read these, and if a
+//! reply is too large for a row, a record is *spilled* to a key of its own, which expires. A message
+//! with an id then needs a transaction.
 
 use super::handling::{load, store};
 use crate::{
@@ -13,6 +15,8 @@ use crate::{
         KeyData, LiveKey,
         entity::{IdempotencyRecord, StoredEntity},
         packed,
+        tables::idempotency::ROW_OVERHEAD_BYTES,
+        tree::Paging,
     },
     value::{Key, WallMillis},
 };
@@ -20,10 +24,10 @@ use bytes::Bytes;
 use sha1::{Digest, Sha1};
 use std::rc::Rc;
 
-/// How long an id is remembered, in milliseconds.
-const RETENTION: WallMillis = 3_600_000;
 /// The most records inside an entity, all of which travel with each of its writes.
 const INLINE_MAX: usize = 256;
+/// The most inline records of other senders than producers, and their bytes, once tables are enabled.
+const BESIDE_TABLES_MAX: (usize, usize) = (16, 4 * 1024);
 /// Records may fill an entity up to the value size limit divided by this.
 const INLINE_BYTES_DIVISOR: usize = 8;
 /// The most records until all nodes know spilled ones.
@@ -46,6 +50,10 @@ fn find(exec: &mut Execution, key: &[u8], id: &Bytes) -> Result<Option<(u64, Byt
     let entity = load(exec, key)?;
     let inline = entity.idempotency.iter().find(|record| record.id == *id);
     let mut found = inline.map(|record| (record.digest, record.reply.clone()));
+    if found.is_none() {
+        let row = entity.idempotency_tables.find(entity.tables.as_ref(), id, exec.wall())?;
+        found = row.map(|record| (record.digest, record.reply));
+    }
     if found.is_none() && entity.spilled_until > exec.wall() {
         found = exec.text(&spill_key(key, id))?.and_then(|spilled| {
             let (digest, reply) = spilled.split_first_chunk()?;
@@ -113,7 +121,7 @@ fn insert(
 ) -> Result<(), Stop> {
     let (now, is_upgraded) = (exec.wall(), exec.context().extends_entities);
     let mut entity = Rc::unwrap_or_clone(load(exec, key)?);
-    entity.idempotency.retain(|record| record.at + RETENTION > now);
+    entity.drop_expired_records(now)?;
     let sender = producer::of(id);
     if sender.is_some() {
         entity.idempotency.retain(|record| producer::of(&record.id) != sender);
@@ -127,8 +135,13 @@ fn insert(
         reply = &[];
     }
     let is_full = entity.idempotency.len() >= INLINE_MAX || bytes + reply.len() > bytes_max;
-    if is_upgraded && is_full {
-        let until = now + RETENTION;
+    let record =
+        IdempotencyRecord { id: id.clone(), at: now, reply: Bytes::copy_from_slice(reply), digest };
+    if fits_table(exec, &entity, &record) && (is_full || !suits_header(&entity, &record)) {
+        let paging = *exec.context().paging.unwrap_or(&Paging::DEFAULT);
+        entity.idempotency_tables.insert(&mut entity.tables, &record, paging)?;
+    } else if is_upgraded && is_full {
+        let until = record.expires_at();
         let content = KeyData::Text([&digest.to_le_bytes(), reply].concat().into());
         exec.put(&spill_key(key, id), Some(LiveKey { content, expires_at: Some(until) }))?;
         entity.spilled_until = entity.spilled_until.max(until);
@@ -139,15 +152,33 @@ fn insert(
         )
         .into());
     } else {
-        let (id, reply) = (id.clone(), Bytes::copy_from_slice(reply));
-        entity.idempotency.push_back(IdempotencyRecord { id, at: now, reply, digest });
+        entity.idempotency.push_back(record);
     }
     store(exec, key, entity)
 }
 
+fn fits_table(exec: &Execution, entity: &StoredEntity, record: &IdempotencyRecord) -> bool {
+    // An existing table proves that all nodes have reported the format.
+    (exec.context().stores_idempotency_tables || !entity.idempotency_tables.is_empty())
+        && record.id.len() + record.reply.len() + ROW_OVERHEAD_BYTES <= exec.value_bytes_max()
+}
+
+/// Whether a record should stay inline. None follows a table, so an idle entity drops the inline
+/// ones with its last table. A producer's record is replaced instead.
+fn suits_header(entity: &StoredEntity, record: &IdempotencyRecord) -> bool {
+    let (count_max, bytes_max) = BESIDE_TABLES_MAX;
+    let inline = entity.idempotency.iter().filter(|it| producer::of(&it.id).is_none());
+    let sizes = inline.chain([record]).map(|it| it.id.len() + it.reply.len());
+    producer::of(&record.id).is_some()
+        || (entity.idempotency_tables.is_empty()
+            && sizes.clone().count() <= count_max
+            && sizes.sum::<usize>() <= bytes_max)
+}
+
 /// The time at which the entity's last record expires.
 pub(super) fn needed_until(entity: &StoredEntity) -> WallMillis {
-    entity.idempotency.iter().map(|it| it.at + RETENTION).fold(entity.spilled_until, u64::max)
+    let inline = entity.idempotency.iter().map(IdempotencyRecord::expires_at);
+    inline.chain(entity.idempotency_tables.expiries()).fold(entity.spilled_until, u64::max)
 }
 
 fn spill_key(key: &[u8], id: &[u8]) -> Vec<u8> {

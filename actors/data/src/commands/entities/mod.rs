@@ -116,7 +116,7 @@ fn delete(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     if entity.has_ended {
         return Ok(Frame::Int(0));
     }
-    entity.end();
+    entity.end()?;
     store(exec, key, entity)?;
     Ok(Frame::Int(1))
 }

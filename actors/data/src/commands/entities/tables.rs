@@ -36,7 +36,8 @@ pub(super) fn run_with_rows(
     handling: Handling<'_>,
 ) -> Result<Result<Handled, HandlingError>, Stop> {
     let handler = handling.message.handle;
-    let Some(tables) = &entity.tables else { return Ok(handler(&handling)) };
+    let tables = entity.tables.as_ref().filter(|tables| !tables.directory().is_empty());
+    let Some(tables) = tables else { return Ok(handler(&handling)) };
     let failure = |why: String| {
         let refusal = HandlerRefusal::new(type_name, handling.name, why, RefusalCause::Failure);
         Ok(Err(HandlingError::Refused(refusal)))

@@ -8,16 +8,19 @@
 //! |---|---|
 //! | this one | the stored form |
 //! | `access.rs` | a handler's reads and changes |
+//! | `idempotency.rs` | the hidden tables of idempotency keys |
 //! | `key.rs` | the encoding of keys |
 //! | `memory.rs` | tables in a map, for tests and the checker |
 
 mod access;
+pub(crate) mod idempotency;
 pub mod key;
 mod memory;
 #[cfg(test)]
 mod tests;
 
 pub use access::{LoadedRows, ReadBudget, Row, RowQuery, TableAccess, TableChanges};
+pub use idempotency::{IdempotencyRecord, IdempotencyTables};
 pub use key::KeyType;
 pub use memory::MemoryTables;
 
@@ -29,7 +32,11 @@ use crate::value::Value;
 use access::TableChange;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, ops::Range, sync::Arc};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::Range,
+    sync::Arc,
+};
 
 const NAME_BYTES_MAX: usize = 64;
 /// The most tables of one entity. Finding a table takes linear time.
@@ -70,7 +77,7 @@ pub fn split_row(row: &[u8]) -> Option<(u64, &[u8])> {
     postcard::take_from_bytes(row).ok()
 }
 
-/// The tables of an entity that has at least one row.
+/// The tables of an entity that has at least one row, which may be that of an idempotency key.
 #[derive(Clone, Debug)]
 pub struct StoredTables {
     directory: Arc<Directory>,
@@ -94,13 +101,21 @@ fn tree_key(table: &str, key: &[u8]) -> Bytes {
 pub fn table_of(tree_key: &[u8]) -> Option<&str> {
     str::from_utf8(tree_key.get(..memchr::memchr(0, tree_key)?)?)
         .ok()
-        .filter(|it| is_valid_name(it))
+        .filter(|it| is_valid_name(it) || idempotency::is_hidden_name(it))
 }
 
 impl StoredTables {
-    /// `None` unless the directory counts exactly the rows of the tree.
-    pub(crate) fn open(directory: Directory, tree: Tree) -> Option<StoredTables> {
-        let rows = total_rows(&directory)?;
+    fn empty(paging: Paging) -> StoredTables {
+        StoredTables { directory: Arc::default(), tree: Tree::empty(&Pager::detached(paging)) }
+    }
+
+    /// `None` unless the two directories count exactly the rows of the tree.
+    pub(crate) fn open(
+        directory: Directory,
+        hidden: &IdempotencyTables,
+        tree: Tree,
+    ) -> Option<StoredTables> {
+        let rows = total_rows(&directory)?.checked_add(hidden.rows())?;
         (rows > 0 && rows == tree.len())
             .then(|| StoredTables { directory: Arc::new(directory), tree })
     }
@@ -112,6 +127,21 @@ impl StoredTables {
 
     pub(crate) fn tree(&self) -> &Tree {
         &self.tree
+    }
+
+    /// The rows behind those of the directory's tables.
+    fn hidden_rows(&self) -> usize {
+        self.tree.len().saturating_sub(total_rows(&self.directory).unwrap_or(usize::MAX))
+    }
+
+    /// Removes the directory's tables. Returns `None` if no hidden row is left.
+    pub(super) fn cleared(mut self) -> TreeResult<Option<StoredTables>> {
+        let hidden = self.hidden_rows();
+        if hidden == 0 {
+            return Ok(None);
+        }
+        self.tree.remove_range(0..self.tree.len() - hidden)?;
+        Ok(Some(StoredTables { directory: Arc::default(), ..self }))
     }
 
     pub(super) fn write_directory(&self, to: &mut Packer) {
@@ -187,12 +217,10 @@ impl StoredTables {
         changes: &TableChanges,
         paging: Paging,
     ) -> TreeResult<Option<StoredTables>> {
-        let mut tables = tables.unwrap_or_else(|| StoredTables {
-            directory: Arc::default(),
-            tree: Tree::empty(&Pager::detached(paging)),
-        });
+        let mut tables = tables.unwrap_or_else(|| StoredTables::empty(paging));
+        let hidden = tables.hidden_rows();
         changes.0.iter().try_for_each(|(name, change)| tables.apply(name, change))?;
-        debug_assert_eq!(total_rows(&tables.directory), Some(tables.tree.len()));
+        debug_assert_eq!(total_rows(&tables.directory), Some(tables.tree.len() - hidden));
         Ok(Some(tables).filter(|it| !it.tree.is_empty()))
     }
 
@@ -232,14 +260,14 @@ impl StoredTables {
     }
 }
 
-pub(crate) fn total_rows(directory: &Directory) -> Option<usize> {
+fn total_rows(directory: &Directory) -> Option<usize> {
     directory.values().try_fold(0_usize, |sum, info| sum.checked_add(info.rows))
 }
 
-/// Decodes a directory, which ends its input. `None` if it is malformed or empty.
+/// Decodes a directory, which ends its input. `None` if it is malformed.
 pub(super) fn read_directory(mut from: Unpacker) -> Option<Directory> {
     let mut directory = Directory::new();
-    for _ in 0..from.number().filter(|count| (1..=TABLES_MAX as u64).contains(count))? {
+    for _ in 0..from.number().filter(|count| *count <= TABLES_MAX as u64)? {
         let name = String::from_utf8(from.bytes()?.into()).ok().filter(|it| is_valid_name(it))?;
         let key_type = KeyType::from_codes(&from.bytes()?)?;
         let rows = usize::try_from(from.number()?).ok().filter(|rows| *rows > 0)?;
@@ -251,37 +279,53 @@ pub(super) fn read_directory(mut from: Unpacker) -> Option<Directory> {
     from.end(directory)
 }
 
+/// The name and the number of rows of each table of a tree, in its order.
+#[must_use]
+pub fn row_counts(directory: &Directory, hidden: &IdempotencyTables) -> Vec<(String, usize)> {
+    let tables = directory.iter().map(|(name, info)| (name.clone(), info.rows));
+    tables.chain(hidden.row_counts()).collect()
+}
+
 /// Builds tables from the elements of their tree, which come from outside and in order.
 pub(crate) struct TablesBuilder {
-    tables: StoredTables,
+    tree: Tree,
+    /// The tables that are incomplete, with the number of rows that each lacks.
+    missing: VecDeque<(String, usize)>,
     last_key: Bytes,
 }
 
 impl TablesBuilder {
-    pub(crate) fn new(directory: Directory) -> TablesBuilder {
+    pub(crate) fn new(directory: &Directory, hidden: &IdempotencyTables) -> TablesBuilder {
         let tree = Tree::empty(&Pager::detached(Paging::DEFAULT));
-        let tables = StoredTables { directory: Arc::new(directory), tree };
-        TablesBuilder { tables, last_key: Bytes::new() }
+        TablesBuilder {
+            tree,
+            missing: row_counts(directory, hidden).into(),
+            last_key: Bytes::new(),
+        }
     }
 
     pub(crate) fn is_complete(&self) -> bool {
-        total_rows(&self.tables.directory).is_none_or(|rows| self.tables.tree.len() >= rows)
+        self.missing.is_empty()
     }
 
     /// Returns `None` if an element is out of order, or is not in the table that its rank implies.
     pub(crate) fn append(&mut self, elements: Vec<Element>) -> Option<()> {
-        let end = self.tables.tree.len();
-        for (rank, Element { key, .. }) in (end..).zip(&elements) {
-            let table = table_of(key)?;
-            if *key <= self.last_key || !self.tables.ranks(table).contains(&rank) {
+        for Element { key, .. } in &elements {
+            let (table, missing) = self.missing.front_mut()?;
+            if *key <= self.last_key || table_of(key)? != table {
                 return None;
+            }
+            *missing -= 1;
+            if *missing == 0 {
+                self.missing.pop_front();
             }
             self.last_key = key.clone();
         }
-        self.tables.tree.splice(end..end, elements).ok()
+        let end = self.tree.len();
+        self.tree.splice(end..end, elements).ok()
     }
 
-    pub(crate) fn finish(self) -> Option<StoredTables> {
-        StoredTables::open(Arc::unwrap_or_clone(self.tables.directory), self.tables.tree)
+    pub(crate) fn finish(self) -> Tree {
+        self.tree
     }
 }
