@@ -127,6 +127,10 @@ fn requests(out: &mut Exposition, inputs: &MetricInputs<'_>) {
     for (route, count) in metrics.routes.counts() {
         routes.sample(&[("route", &route)], count);
     }
+    let help = "Batches in which transactions and runs were executed.";
+    out.counter("dynamo_transaction_batches_total", help, metrics.transaction_batches.get());
+    let help = "Times that an entity's messages or timers were tried again after a pause.";
+    out.counter("dynamo_outbox_retries_total", help, metrics.outbox_retries.get());
     let help = "Time from an operation's arrival at this node to its completion.";
     let mut latency = out.histograms("dynamo_request_duration_seconds", help);
     for (command, reading) in metrics.latencies().filter(|(_, reading)| reading.count() > 0) {

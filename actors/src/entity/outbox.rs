@@ -98,8 +98,8 @@ struct Turn {
     /// Whether another node, or this one before its start, has left the work undone. The message
     /// may have stopped that node.
     is_suspect: bool,
-    /// Whether the previous turn has failed, perhaps because of the node that ran its delivery.
-    follows_failure: bool,
+    /// The result of the previous turn, if a pause has followed it.
+    previous: Option<DeliveryProgress>,
 }
 
 impl Outbox {
@@ -191,6 +191,7 @@ impl Outbox {
     /// Delivers some of an entity's outgoing messages, and fires its timers.
     async fn process(self: &Rc<Self>, key: &Key, turn: &mut Turn) -> DeliveryProgress {
         use DeliveryProgress::Made;
+        self.metrics.outbox_retries.add(usize::from(turn.previous.is_some()));
         // The rank in the ring counts here. A message may be the cause of a suspicion.
         if !self.replicas.is_first(key) {
             turn.is_suspect = true;

@@ -459,6 +459,7 @@ impl TransactionsInner {
         let count = results.len();
         let route = if driver.is_run() { Route::Run } else { Route::Batch };
         self.metrics.routes.add(route(count), count);
+        self.metrics.transaction_batches.increment();
         let mut followers = Vec::new();
         let (mut results, mut others) = (results.into_iter(), Vec::new());
         let (mut answered, mut callbacks) = (Vec::new(), Vec::new());

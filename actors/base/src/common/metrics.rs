@@ -292,6 +292,10 @@ pub struct Metrics {
     /// Work that was refused, because it was not admitted in time.
     pub admission_refusals: Counter,
     pub suspicions: Counter,
+    /// The batches of the transaction queue, each of which has one commit at most.
+    pub transaction_batches: Counter,
+    /// The turns of entities that have begun at the end of a pause.
+    pub outbox_retries: Counter,
     /// Keys that anti-entropy rewrote because the replicas disagreed.
     pub repairs: Counter,
     /// Bytes of the records and pages that were copied for moving ranges.

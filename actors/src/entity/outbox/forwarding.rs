@@ -85,7 +85,9 @@ impl Outbox {
         nodes.retain(|node| *node == self.me || self.forwarding.accepts_requests(*node));
         // The answers of a hot entity would conflict with its batches at any other node.
         let is_hot = self.running.is_hot(sender) && !is_broken(Rule::HotSenderStays);
-        if is_hot || turn.follows_failure || receivers.len() > RECEIVERS_MAX {
+        // The node that ran the last delivery may be the cause of its failure.
+        let has_failed = turn.previous == Some(DeliveryProgress::Delayed);
+        if is_hot || has_failed || receivers.len() > RECEIVERS_MAX {
             nodes.retain(|node| *node != self.me);
             nodes.insert(0, self.me);
         } else if !nodes.contains(&self.me) {

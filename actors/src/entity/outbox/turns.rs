@@ -74,7 +74,7 @@ impl Turns {
             is_forced: last == Some(DeliveryProgress::UnknownMessage)
                 && now >= work.waits_since + UNKNOWN_MESSAGE_WAIT,
             is_suspect: work.is_recovered || self.suspect.contains(&key),
-            follows_failure: last == Some(DeliveryProgress::Delayed),
+            previous: last,
         };
         Some((key, turn))
     }
