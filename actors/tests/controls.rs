@@ -10,8 +10,12 @@
 
 #![allow(clippy::print_stdout, reason = "the controls print their seeds")]
 
+#[path = "fixtures/delivery_scenes.rs"]
+mod delivery_scenes;
 #[path = "fixtures/entities.rs"]
 mod fixtures;
+#[path = "fixtures/mailbox.rs"]
+mod mailbox;
 #[path = "controls/ring_scenes.rs"]
 mod ring_scenes;
 
@@ -132,6 +136,7 @@ macro_rules! controls {
             controls.extend(OPERATOR_SCENES.map(|(rule, strategy, _)| (rule, strategy)));
             let each = |(rule, ..): (Rule, u64, &str)| rule.strategies().iter().map(move |it| (rule, *it));
             controls.extend(SLOW_CONTROLS.into_iter().flat_map(each));
+            controls.extend(DELIVERY_SCENES.into_iter().flat_map(|(rule, ..)| each((rule, 0, ""))));
             controls.sort_by_key(|control| needed.iter().position(|it| it == control));
             assert_eq!(controls, needed);
         }
@@ -288,6 +293,36 @@ fn scripted_recoveries_without_guards() {
         let result = run(Some(rule));
         assert!(result.as_ref().is_err_and(|it| it.text.contains(symptom)), "{rule:?} {result:?}");
     }
+}
+
+/// The rules of deliveries, each with its scene and its symptom.
+const DELIVERY_SCENES: [(Rule, Scene, &str); 8] = {
+    use delivery_scenes::*;
+    [
+        (Rule::VersionsInBatchDiffer, batched_messages_start_jobs, "the same id"),
+        (Rule::BarrierBeforePause, a_delivery_reads_before_a_quorum_has_its_message, "a clock"),
+        (Rule::SuspectsHaveNoRank, the_first_replica_of_a_sender_stays_dead, "each message waits"),
+        (Rule::TakeoverChecks, the_first_replica_of_a_sender_stays_dead, "each message waits"),
+        (Rule::ReceiversDeclared, many_entities_send_to_one, "its own transaction"),
+        (Rule::RunsAtReceiver, many_entities_send_to_one, "conflict"),
+        (Rule::HotSenderStays, a_few_entities_keep_asking_one, "conflict"),
+        (Rule::UnansweredIsSuspect, a_message_stops_the_node_that_runs_it, "no retry is suspect"),
+    ]
+};
+
+#[test]
+fn deliveries_without_their_rules() {
+    let mut undetected = Vec::new();
+    for (rule, scene, symptom) in DELIVERY_SCENES {
+        for &replication in rule.strategies() {
+            let run = |broken| scene(Config { replication, broken, ..Config::new(1) });
+            let results = (run(None), run(Some(rule)));
+            if !matches!(&results, (Ok(()), Err(failure)) if failure.text.contains(symptom)) {
+                undetected.push((rule, replication, results));
+            }
+        }
+    }
+    assert!(undetected.is_empty(), "{undetected:#?}");
 }
 
 /// With entities, the checker's model is the handlers' recorded runs. It must still find a message

@@ -25,6 +25,7 @@ use std::{
 };
 use support::{LocalNodes, runtime, until};
 
+mod deliveries;
 mod edited_types;
 mod events;
 #[path = "../../actors/tests/fixtures/entities.rs"]
@@ -32,6 +33,8 @@ mod fixtures;
 mod inspection;
 mod isolation;
 mod large_ring;
+#[path = "../../actors/tests/fixtures/mailbox.rs"]
+mod mailbox;
 mod multicast;
 mod references;
 mod remote_actors;

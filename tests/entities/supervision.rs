@@ -11,7 +11,7 @@ use simpledynamo_data::entity::{DEAD_LETTERS, QUARANTINE};
 use std::{
     env, fs,
     hint::black_box,
-    io::Read,
+    io::{Read, Write},
     process::{self, Stdio},
     sync::{LazyLock, mpsc},
     thread,
@@ -26,6 +26,8 @@ enum Do {
     Add,
     Recurse,
     Spin,
+    /// Adds a byte to the file with this name, and then hangs.
+    CountedSpin(String),
     Allocate,
     Send(Box<Do>),
     After(Box<Do>),
@@ -69,6 +71,11 @@ impl Handle<Do> for Lab {
             Do::Spin => loop {
                 thread::park();
             },
+            Do::CountedSpin(file) => {
+                let mut file = fs::File::options().create(true).append(true).open(file).unwrap();
+                file.write_all(b"x").unwrap();
+                return self.handle(Do::Spin, cx);
+            }
             Do::Allocate => loop {
                 std::mem::forget(black_box(Vec::<u8>::with_capacity(1 << 30)));
             },
@@ -194,7 +201,7 @@ impl Processes {
     }
 
     #[track_caller]
-    fn until(&self, what: &str, holds: impl Fn(&Processes) -> bool) {
+    fn until(&self, what: &str, mut holds: impl FnMut(&Processes) -> bool) {
         until(what, || holds(self));
     }
 }
@@ -233,6 +240,39 @@ fn poison_messages_are_refused_and_cost_no_node() {
         t.redis(&format!("HKEYS {QUARANTINE}")).contains("lab/Do")
     });
     assert_eq!(t.starts(), IDS.len());
+}
+
+/// Each run of the handler takes its time limit, for which the receiver's other messages wait.
+#[test]
+#[ignore = "long tier"]
+fn a_hanging_handler_in_a_batch_runs_once_per_try() {
+    let t = Processes::start();
+    let (mut rounds, mut sent) = (0, 0);
+    // On a busy host, a second node may make a try of its own.
+    t.until("four tries take four runs", |t| {
+        rounds += 1;
+        let file = format!("runs-{rounds}");
+        t.ask(&file, Do::Send(Do::CountedSpin(file.clone()).into())).unwrap();
+        t.until("the message is a dead letter", |t| {
+            // The client's write makes the batch conflict, and so run again.
+            sent += u64::from(t.ask("receiver", Do::Add).is_ok());
+            sent += u64::from(t.ask(&format!("{sent}"), Do::Send(Do::Add.into())).is_ok());
+            t.dead_letters_with("longer than 1 s") == rounds
+        });
+        t.nodes.read(&file).len() <= 4
+    });
+    t.until("the other messages arrive", |t| t.count("receiver") >= Some(sent));
+    assert_eq!(t.starts(), IDS.len());
+}
+
+#[test]
+#[ignore = "long tier"]
+fn a_stored_message_that_needs_a_thread_pool_is_handled() {
+    let t = Processes::start();
+    t.ask("a", Do::Send(Do::Delegate.into())).unwrap();
+    t.ask("a", Do::Send(Do::Add.into())).unwrap();
+    t.until("the later message arrives", |t| t.count("receiver") == Some(1));
+    assert_eq!(t.redis(&format!("HLEN {DEAD_LETTERS}")), ":0");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! The commands of entities on a map of keys, with the time as an argument: retries, dead letters,
 //! answers, timers, the end of an entity, and idempotency keys.
 
+mod idempotency;
 mod subscriptions;
 mod tables;
 

@@ -3,8 +3,12 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
 #![allow(clippy::print_stdout, reason = "statistics, shown with --nocapture")]
 
+#[path = "../fixtures/delivery_scenes.rs"]
+mod delivery_scenes;
 #[path = "../fixtures/entities.rs"]
 mod fixtures;
+#[path = "../fixtures/mailbox.rs"]
+mod mailbox;
 #[path = "../../../tests/seeds/mod.rs"]
 mod seeds;
 
@@ -14,10 +18,12 @@ mod chain;
 mod conditional_accepts;
 mod coordinator_reads;
 mod damaged_start;
+mod deliveries;
 mod entities;
 mod entity_commands;
 mod events;
 mod harness;
+mod idempotency;
 mod light_clients;
 mod listings;
 mod operator;

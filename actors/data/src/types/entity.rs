@@ -336,7 +336,10 @@ impl StoredEntity {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::value::{Value, entity_due};
+    use crate::{
+        types::tree::Paging,
+        value::{Value, entity_due},
+    };
 
     fn bytes(entity: &StoredEntity) -> Value {
         let mut to = Packer::default();
@@ -419,6 +422,27 @@ mod tests {
         );
         assert!(stored.ends_with(b"\x04\x06\0\x02\0\0\x04\0\0\x02\0\0\x04\0\0"));
         check_round_trip(entity);
+    }
+
+    #[test]
+    fn the_form_with_idempotency_tables_never_changes() {
+        let mut entity = StoredEntity::absent();
+        let record = IdempotencyRecord { id: "i".into(), at: 2, reply: "r".into(), digest: 5 };
+        entity.idempotency_tables.insert(&mut entity.tables, &record, Paging::DEFAULT).unwrap();
+        let stored = bytes(&entity);
+        let expected = b"\x82\xee\x36\0\0\0\0\0\x82\0\0\0\0\0\0\x01\0\x01\0\x82\xdd\xdb\x01\x01\0";
+        assert_eq!(&stored[..], expected);
+        let row = entity.tables.as_ref().unwrap().tree().get(b"~000000\0i").unwrap();
+        assert_eq!(row.unwrap(), b"\x02\x05\0\0\0\0\0\0\0r"[..]);
+        assert_eq!(StoredEntity::read_from(Unpacker::new(&stored)), None, "it has no tree");
+        for (at, byte) in (0..stored.len()).flat_map(|at| (0..=255).map(move |byte| (at, byte))) {
+            let mut damaged = stored.to_vec();
+            damaged[at] = byte;
+            let read = StoredEntity::read_header(Unpacker::new(&damaged[..].into()));
+            let Some((read, directory)) = read else { continue };
+            assert_eq!(directory, Some(Directory::new()));
+            assert_eq!([&bytes(&read)[..], &[0]].concat(), damaged, "two encodings");
+        }
     }
 
     fn check_round_trip(entity: StoredEntity) {

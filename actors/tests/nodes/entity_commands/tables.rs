@@ -301,6 +301,30 @@ fn rows_end_with_their_entity() {
 }
 
 #[test]
+fn rows_and_idempotency_keys_share_a_tree_and_not_their_fate() {
+    let mut keys = rooms();
+    keys.context.stores_idempotency_tables = true;
+    let say_all = |keys: &mut Keys, ids: std::ops::Range<usize>| {
+        for id in ids.map(|id| id.to_string()) {
+            let (_, command) = entity::ask_once::<Room, _>("a", &say(&id), &id).unwrap();
+            keys.execute(&args_of(command)).unwrap();
+        }
+    };
+    say_all(&mut keys, 0..100);
+    let lines = keys.lines("a");
+    let Ok(Frame::Bulk(dump)) = keys.redis("dump room/a") else { panic!("no dump") };
+    keys.room("a", Do::End).unwrap();
+    say_all(&mut keys, 0..101);
+    assert_eq!(keys.lines("a"), "100");
+    let restore = ["restore", "room/a", "0"].map(Bytes::from);
+    keys.execute(&[&restore[..], &[Bytes::from_owner(dump), "replace".into()]].concat()).unwrap();
+    say_all(&mut keys, 0..100);
+    assert_eq!(keys.lines("a"), lines);
+    keys.run_until(2 * HOUR);
+    assert!(keys.lines("a") == lines && !keys.datum("a").has_idempotency_tables());
+}
+
+#[test]
 fn commands_that_copy_an_entity_copy_its_rows() {
     let mut keys = rooms();
     keys.room("a", say("one")).unwrap();

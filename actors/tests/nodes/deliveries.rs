@@ -1,0 +1,239 @@
+//! Messages between entities: shared batches, forwarding, and the swarm's faults.
+
+use crate::{
+    delivery_scenes::{
+        self as scenes, key, name_with, send, show, start, submit, until_count, writes,
+    },
+    mailbox::{Do, Mailbox, NEWS},
+};
+use simpledynamo_actors::{
+    entity,
+    harness::{
+        Cluster, Config, Failure, Faults, Mix, Rng, Sim,
+        events::on,
+        message::{
+            DataFormat,
+            deliveries::{Deliver, Delivered},
+            status::Condition,
+        },
+        ms,
+        swarm::Case,
+    },
+    settings::Replication,
+};
+use simpledynamo_data::entity as commands;
+use simpledynamo_protocol::{
+    checker, command::Command, node::mismatch::NodeLimits, record::Key, ring::NodeId,
+};
+use std::{collections::BTreeMap, time::Duration};
+
+const NODE: NodeId = NodeId(5554);
+
+macro_rules! with_both_strategies {
+    ($($scene:ident,)+) => {$(
+        #[test]
+        fn $scene() {
+            for replication in [Replication::Quorum, Replication::Chain] {
+                let result = scenes::$scene(Config { replication, ..Config::new(1) });
+                assert_eq!(result, Ok(()), "{replication:?}");
+            }
+        }
+    )+};
+}
+
+with_both_strategies! {
+    many_entities_send_to_one,
+    a_few_entities_keep_asking_one,
+    batched_messages_start_jobs,
+    a_delivery_reads_before_a_quorum_has_its_message,
+    the_first_replica_of_a_sender_stays_dead,
+    a_message_stops_the_node_that_runs_it,
+}
+
+#[test]
+fn publications_to_one_topic_share_transactions() -> Result<(), Failure> {
+    let mut t = start(Config::new(1));
+    (0..60).for_each(|sender| submit(&mut t, NODE, sender, &Do::Publish));
+    t.settle_entities(ms(5_000))?;
+    let topic = NEWS.key("all");
+    assert_eq!(t.stored_topics()[&topic].len(), 60);
+    assert!(writes(&t, &topic.to_string()) < 60);
+    Ok(())
+}
+
+#[test]
+fn atomic_calls_on_the_same_entities_share_transactions() -> Result<(), Failure> {
+    let mut t = start(Config::new(1));
+    let keys = ["a", "b", "c"].map(key);
+    let body = entity::body::<Mailbox, _>(&Do::Count).unwrap();
+    for call in 1..=60 {
+        let atomic = commands::atomic(keys.iter().map(|it| [it.as_bytes(), b"Do", &body]), None);
+        t.submit(NODE, &keys[0], commands::traced(atomic, commands::SpanId(call << 32)));
+    }
+    until_count(&mut t, "c", 60)?;
+    assert!(writes(&t, &keys[2]) < 30);
+    Ok(t.finish()?.assert_linearizable()?)
+}
+
+/// Returns a sender's first replica, and a receiver that is not stored there.
+fn distant_receiver(t: &mut Sim) -> Result<(NodeId, String), Failure> {
+    let home = t.holders(&key("sender"))?[0];
+    Ok((home, name_with(t, |nodes| !nodes.contains(&home))?))
+}
+
+/// The node that has reported a message to this receiver as handled.
+fn runner(t: &Sim, receiver: &str) -> NodeId {
+    let spans = t.spans().into_iter().filter(|span| span.to == key(receiver));
+    spans.max_by_key(|span| span.began).unwrap().node
+}
+
+#[test]
+fn a_delivery_runs_at_the_first_replica_that_knows_the_type() -> Result<(), Failure> {
+    let mut t = start(Config::new(1));
+    let (home, receiver) = distant_receiver(&mut t)?;
+    let replicas = t.holders(&key(&receiver))?;
+    for (count, expected) in (1..).zip(replicas.iter().chain([&home])) {
+        submit(&mut t, home, "sender", &send(&receiver, Do::Count));
+        assert!(until_count(&mut t, &receiver, count)? < ms(50));
+        assert_eq!(runner(&t, &receiver), *expected);
+        // The program's new version has no entity type.
+        t.install_types(*expected, true);
+        t.restart(*expected).keep_disk();
+        t.heal_and_settle()?;
+        t.advance(ms(1_500))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn an_older_node_gets_no_request() -> Result<(), Failure> {
+    let mut t = start(Config::new(1));
+    let (home, receiver) = distant_receiver(&mut t)?;
+    let [older, next, _] = t.holders(&key(&receiver))?.try_into().unwrap();
+    t.link(older, home).only::<Condition>().optional().drop(1.0);
+    t.inside(home, |node| async move {
+        let data_format = DataFormat::Tables.wire();
+        let report = Condition { data_format, ..Condition::clone(&*node.peers.of(older)?.status) };
+        let limits = NodeLimits::of(&report);
+        Some(node.peers.note(older, report, None, limits))
+    })?;
+    submit(&mut t, home, "sender", &send(&receiver, Do::Count));
+    until_count(&mut t, &receiver, 1)?;
+    assert_eq!(runner(&t, &receiver), next);
+    assert!(t.events(on::<Deliver>().to(older)).is_empty());
+    Ok(())
+}
+
+#[test]
+fn a_lost_response_doubles_no_message() -> Result<(), Failure> {
+    let mut t = start(Config::new(1));
+    let (home, receiver) = distant_receiver(&mut t)?;
+    let first = t.holders(&key(&receiver))?[0];
+    t.link(first, home).only::<Delivered>().drop_first(1);
+    submit(&mut t, home, "sender", &send(&receiver, Do::Count));
+    t.advance(ms(1_000))?;
+    assert!(t.events(on::<Deliver>().from(home).to(first)).len() > 1);
+    assert_eq!(show(&mut t, home, &receiver)?.count, 1);
+    Ok(())
+}
+
+#[test]
+fn a_sender_without_a_quorum_delays_no_other_sender() -> Result<(), Failure> {
+    let mut t = start(Config::new(1));
+    let [home, second, third] = t.holders(&key("stranded"))?.try_into().unwrap();
+    let is_available = |nodes: &[NodeId]| !(nodes.contains(&second) && nodes.contains(&third));
+    let receiver = name_with(&t, |nodes| is_available(nodes) && nodes[0] != third)?;
+    let sender = name_with(&t, |nodes| is_available(nodes) && nodes[0] == third)?;
+    t.every_link(|link| _ = link.only::<Deliver>().optional().drop(1.0));
+    submit(&mut t, home, "stranded", &send(&receiver, Do::Count));
+    t.advance(ms(20))?;
+    t.crash(second);
+    t.crash(third);
+    t.heal();
+    t.advance(ms(3_000))?;
+    for count in 1..=20 {
+        submit(&mut t, home, &sender, &send(&receiver, Do::Count));
+        assert!(until_count(&mut t, &receiver, count)? < ms(500) || count == 1);
+        t.advance(ms(400))?;
+    }
+    Ok(())
+}
+
+const MAILBOXES: u64 = 12;
+
+/// Most messages go to mailbox 0. Keyed asks go to mailbox 1, and many repeat an earlier key.
+fn next(_client: u32, _count: u64, rng: &mut Rng) -> (Key, Command) {
+    let name = |rng: &mut Rng| if rng.chance(600) { 0 } else { rng.below(MAILBOXES) }.to_string();
+    let from = rng.below(MAILBOXES).to_string();
+    let message = match rng.below(100) {
+        0..35 => {
+            let id = format!("id-{}", rng.below(60));
+            return entity::ask_once::<Mailbox, _>("1", &Do::Count, &id).unwrap();
+        }
+        35..65 => send(&name(rng), Do::Count),
+        65..75 => Do::Send(vec![name(rng), name(rng), name(rng)], Do::Count.into()),
+        75..77 => Do::Send((0..MAILBOXES).map(|it| it.to_string()).collect(), Do::Count.into()),
+        77..92 => Do::Ask(name(rng), 2),
+        92..96 => Do::Relay(3),
+        _ => send(&name(rng), Do::Publish),
+    };
+    entity::ask::<Mailbox, _>(&from, &message).unwrap()
+}
+
+#[derive(Debug, Default)]
+struct Totals {
+    messages: u32,
+    forwarded: u64,
+    paged_keys: usize,
+    undecided: usize,
+}
+
+fn run_case(seed: u64, totals: &mut Totals) -> Result<(), Failure> {
+    let replication = if seed.is_multiple_of(2) { Replication::Quorum } else { Replication::Chain };
+    let case = Case::draw(seed).replicated(replication).with_tables();
+    let mut t = case.config().with::<Mailbox>().start();
+    case.disturb(&mut t, |t| {
+        let mix = Mix::default().asking(next).think(ms(0)..ms(150));
+        t.clients(8).run(mix).operations(200).map(drop)
+    })?;
+    t.settle_entities(Duration::from_secs(300))?;
+    t.heal_and_settle()?;
+    let node = t.ids()[0];
+    let mut all = BTreeMap::new();
+    for name in (0..MAILBOXES).map(|it| it.to_string()) {
+        let mailbox = show(&mut t, node, &name).or_else(|_| show(&mut t, node, &name))?;
+        all.insert(name, mailbox);
+    }
+    for (name, mailbox) in &all {
+        assert_eq!((mailbox.disorder, mailbox.open.len()), (0, 0), "{case}\n{name}: {mailbox:?}");
+        let sent = all.iter().filter_map(|(from, it)| Some((from.clone(), *it.sent.get(name)?)));
+        assert_eq!(mailbox.received, sent.collect(), "{case}\nmessages to {name}");
+        totals.messages += mailbox.received.values().sum::<u32>();
+    }
+    let report = checker::check(&t.history());
+    assert!(report.wrong.is_empty(), "{case}\n{report}");
+    t.until_pages_settle()?;
+    totals.undecided += usize::from(!report.undecided.is_empty());
+    totals.forwarded += t.traffic_by_type().get("Deliver").map_or(0, |(count, _)| *count);
+    let keyed = t.ids().into_iter().filter_map(|node| t.stored(node, &key(1)));
+    totals.paged_keys += keyed.take(1).filter(|it| it.datum.has_idempotency_tables()).count();
+    Ok(())
+}
+
+/// `FROM` and `COUNT` select other seeds.
+#[test]
+#[ignore = "long tier"]
+fn messages_take_effect_once_and_in_order_under_faults() {
+    let number = |name| std::env::var(name).ok().and_then(|text| text.parse().ok());
+    let from = number("FROM").unwrap_or(0);
+    let count = number("COUNT").unwrap_or(crate::seeds::by_scale(12, 500));
+    let mut totals = Totals::default();
+    for (seed, done) in (from..from + count).zip(1_u64..) {
+        let result = run_case(seed, &mut totals);
+        assert!(result.is_ok(), "FROM={seed} COUNT=1: {}", result.unwrap_err());
+        if done.is_multiple_of(25) || done == count {
+            println!("{done} seeds: {totals:?}");
+        }
+    }
+    assert!(count == 1 || (totals.forwarded > 0 && totals.paged_keys > 0), "{totals:?}");
+}

@@ -1,0 +1,118 @@
+//! Idempotency tables: their hours, the end of their entity, backups, and keys of older formats.
+
+use super::{Do, HOUR, Keys, VALUE_BYTES, args_of, note};
+use bytes::Bytes;
+use simpledynamo_data::{
+    entity::{self as commands, IDEMPOTENCY_TABLES_DISABLED},
+    frame::Frame,
+    types::StoredEntity,
+    value::{Datum, Key},
+};
+
+fn with_tables() -> Keys {
+    let mut keys = Keys::new();
+    keys.context.stores_idempotency_tables = true;
+    keys
+}
+
+impl Keys {
+    /// Returns the number of notes when the message with this id was handled.
+    fn keyed(&mut self, id: usize) -> usize {
+        self.once(&format!("id-{id}"), note("")).unwrap()
+    }
+
+    fn probe(&self) -> &Datum {
+        &self.stored[&Key::from("probe/a")].0
+    }
+
+    /// The numbers of inline keys, and of keys in tables.
+    fn key_counts(&self) -> (usize, usize) {
+        let entity = StoredEntity::without_tables(self.probe()).unwrap();
+        (entity.idempotency.len(), entity.idempotency_tables.rows())
+    }
+}
+
+#[test]
+fn further_keys_stay_in_the_entity_and_belong_to_their_messages() {
+    let mut keys = with_tables();
+    for _ in 0..2 {
+        (1..=300).for_each(|id| assert_eq!(keys.keyed(id), id));
+    }
+    assert_eq!((keys.stored.len(), keys.key_counts()), (1, (16, 284)));
+    assert!(keys.once("id-300", note("other")).unwrap_err().contains("another message"));
+    let listing = keys.execute(&args_of(commands::tables(b"probe/a")));
+    assert_eq!(listing, Ok(Frame::Array(Vec::new())));
+}
+
+#[test]
+fn a_key_lasts_for_an_hour_and_its_table_for_an_hour_after_its_last_key() {
+    let mut keys = with_tables();
+    (1..=20).for_each(|id| _ = keys.keyed(id));
+    keys.run_until(HOUR - 1);
+    keys.keyed(21);
+    keys.run_until(HOUR + 1);
+    assert_eq!([22, 21, 20, 20].map(|id| keys.keyed(id)), [22, 21, 23, 23]);
+    assert_eq!(keys.key_counts(), (0, 7));
+    keys.run_until(2 * HOUR);
+    assert_eq!((keys.keyed(22), keys.key_counts()), (22, (0, 2)));
+    keys.run_until(2 * HOUR + 1);
+    assert!(matches!(keys.probe(), Datum::Packed { .. }) && keys.probe().due_at().is_none());
+}
+
+#[test]
+fn a_node_with_a_slower_clock_finds_and_adds_keys() {
+    let mut keys = with_tables();
+    keys.context.wall = 5 * HOUR;
+    (1..=20).for_each(|id| _ = keys.keyed(id));
+    keys.context.wall = 5 * HOUR - 1;
+    assert_eq!([20, 21, 21].map(|id| keys.keyed(id)), [20, 21, 21]);
+    keys.run_until(6 * HOUR - 1);
+    assert_eq!((keys.keyed(20), keys.key_counts()), (20, (16, 4)));
+}
+
+#[test]
+fn the_keys_outlast_the_end_of_their_entity() {
+    let mut keys = with_tables();
+    (1..=20).for_each(|id| _ = keys.keyed(id));
+    keys.ask("a", Do::End).unwrap();
+    keys.run_until(HOUR);
+    assert_eq!((keys.keyed(20), keys.notes("a").len()), (20, 0));
+    keys.run_until(HOUR + 1);
+    assert_eq!(keys.live_keys(), 0);
+}
+
+#[test]
+fn keys_spill_until_all_nodes_read_tables_and_are_found_afterwards() {
+    let mut keys = Keys::new();
+    (1..=260).for_each(|id| _ = keys.keyed(id));
+    assert!(keys.stored.len() == 5 && !keys.probe().has_idempotency_tables());
+    keys.context.stores_idempotency_tables = true;
+    assert_eq!([1, 260, 261, 261].map(|id| keys.keyed(id)), [1, 260, 261, 261]);
+    assert_eq!((keys.stored.len(), keys.key_counts()), (5, (256, 1)));
+}
+
+#[test]
+fn a_record_that_is_too_large_for_a_row_is_spilled() {
+    let mut keys = with_tables();
+    let id = "x".repeat(VALUE_BYTES - 20);
+    assert_eq!([keys.once(&id, note("")), keys.once(&id, note(""))], [Ok(1), Ok(1)]);
+    assert_eq!(keys.stored.len(), 2);
+}
+
+#[test]
+fn a_dump_has_the_keys_and_needs_the_format_for_its_restore() {
+    for has_ended in [false, true] {
+        let mut keys = with_tables();
+        (1..=20).for_each(|id| _ = keys.keyed(id));
+        if has_ended {
+            keys.ask("a", Do::End).unwrap();
+        }
+        let Ok(Frame::Bulk(dump)) = keys.redis("dump probe/a") else { panic!("no dump") };
+        let restore = ["restore".into(), "probe/a".into(), "0".into(), Bytes::from_owner(dump)];
+        let mut other = Keys::new();
+        assert!(other.execute(&restore).unwrap_err().contains(IDEMPOTENCY_TABLES_DISABLED));
+        other.context.stores_idempotency_tables = true;
+        other.execute(&restore).unwrap();
+        assert_eq!((other.keyed(20), other.key_counts()), (20, (16, 4)));
+    }
+}
