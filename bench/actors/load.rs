@@ -37,6 +37,15 @@ impl Turn {
 
     /// Runs each caller as a task, and prints the figures.
     pub(crate) async fn run<C: Caller>(&self, create: impl Fn() -> Fallible<C>) -> Fallible<()> {
+        let figures = self.measure(create).await?;
+        Ok(writeln!(io::stdout(), "{figures}")?)
+    }
+
+    /// Like [`run`](Self::run), but returns the line with the figures.
+    pub(crate) async fn measure<C: Caller>(
+        &self,
+        create: impl Fn() -> Fallible<C>,
+    ) -> Fallible<String> {
         let callers = (0..self.callers).map(|_| create()).collect::<Fallible<Vec<C>>>()?;
         let start = Instant::now() + WARM_UP;
         let end = start + self.duration;
@@ -71,7 +80,7 @@ impl Turn {
             let latency = latencies.get(latencies.len() * percent / 100);
             latency.map(|latency| latency.as_secs_f64() * 1e3).ok_or("a turn needs a caller")
         };
-        Ok(writeln!(io::stdout(), "{rate} {} {}", percentile(50)?, percentile(99)?)?)
+        Ok(format!("{rate} {} {}", percentile(50)?, percentile(99)?))
     }
 }
 

@@ -1,8 +1,10 @@
 //! A node for `bench/large/actors` and `tables`, with a remote actor, entity types and callers.
 //!
-//! `actor_calls ID ECHO_NODE CLIENT_PORT` reads `cluster.toml`, and runs until its input ends.
+//! `actor_calls ID ECHO_NODE CLIENT_PORT` reads `cluster.toml`, and runs until its input ends. The
+//! subcommands `messages-node` and `messages-load` are the processes of `bench/large/messages`.
 
 mod load;
+mod messages;
 mod room;
 
 use actix::{Actor, Context, Handler, Message};
@@ -21,6 +23,9 @@ use tokio::{
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+const USAGE: &str =
+    "usage: actor_calls ID ECHO_NODE CLIENT_PORT | messages-node ID WEB_PORT | messages-load";
 
 /// A multiple of the number of callers, so that each counter has one caller and known replies.
 const COUNTERS: usize = 1024;
@@ -146,9 +151,15 @@ fn connect(
 
 fn main() -> Fallible<()> {
     let arguments: Vec<_> = env::args().skip(1).collect();
-    let [id, echo_node, port] = arguments.as_slice() else {
-        return Err("usage: actor_calls ID ECHO_NODE CLIENT_PORT".into());
-    };
+    match Vec::from_iter(arguments.iter().map(String::as_str))[..] {
+        ["messages-load"] => messages::generator::run(),
+        ["messages-node", id, port] => messages::node::run(id.parse()?, port.parse()?),
+        [id, echo_node, port] => run_node(id, echo_node, port),
+        _ => Err(USAGE.into()),
+    }
+}
+
+fn run_node(id: &str, echo_node: &str, port: &str) -> Fallible<()> {
     let port: u16 = port.parse()?;
     let node = Ring::open("cluster.toml")?.with::<Counter>().with::<Room>();
     let ring = node.actor("echo", |_, _| Echo).join(id.parse()?)?;

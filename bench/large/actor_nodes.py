@@ -10,7 +10,7 @@ from turns import Process, Processes, is_ready
 
 BENCH = pathlib.Path(__file__).resolve().parents[1]
 TARGET = BENCH.parent / "target/bench"
-LIBRARIES = ("actix", "mimalloc", "serde", "simpledynamo", "tokio")
+LIBRARIES = ("actix", "mimalloc", "serde", "serde_json", "simpledynamo", "tokio")
 # The options of rustc that match the profiles in Cargo.toml.
 PROFILES = {
     "release": ("-Copt-level=2", "-Cpanic=abort", "-Clto=thin", "-Ccodegen-units=4"),
@@ -35,7 +35,8 @@ def build_program(profile: str) -> pathlib.Path:
     """Links the libraries of the server's build. Cargo would compile them again for this separate workspace."""
     program = TARGET / f"actor_calls_{profile}"
     libraries = build_libraries(profile)
-    inputs = [*libraries.values(), *BENCH.glob("actors/*.rs"), pathlib.Path(__file__)]
+    sources = [*BENCH.glob("actors/*.rs"), *BENCH.glob("actors/messages/*.rs")]
+    inputs = [*libraries.values(), *sources, pathlib.Path(__file__)]
     if not program.exists() or any(file.stat().st_mtime > program.stat().st_mtime for file in inputs):
         TARGET.mkdir(parents=True, exist_ok=True)
         unfinished = TARGET / "actor_calls_new"
