@@ -340,6 +340,7 @@ part_bench() {
     cargo clippy "${bench[@]}" --all-targets -- -D warnings
     cargo clippy --locked --manifest-path bench/actors/ractor/Cargo.toml --target-dir target/bench --examples -- -D warnings
     cargo test "${bench[@]}"
+    python3 bench/large/restate_test.py
 }
 
 # with --all: clippy and a build of the fuzz targets

@@ -23,9 +23,11 @@ def free_ports(count: int) -> list[int]:
     return ports
 
 
-def node_tables(client_ports: list[int], peer_ports: list[int], http_ports: list[int]) -> str:
+def node_tables(
+    client_ports: list[int], peer_ports: list[int], http_ports: list[int], node_ids: tuple[int, ...] = NODE_IDS
+) -> str:
     text = ""
-    for node, client, peer, http in zip(NODE_IDS, client_ports, peer_ports, http_ports, strict=True):
+    for node, client, peer, http in zip(node_ids, client_ports, peer_ports, http_ports, strict=True):
         text += f'[[node]]\nid = {node}\nclient = "127.0.0.1:{client}"\n'
         text += f'peer = "127.0.0.1:{peer}"\nhttp = "127.0.0.1:{http}"\n'
     return text

@@ -2,6 +2,8 @@
 
 import contextlib
 import dataclasses
+import http.client
+import json
 import os
 import pathlib
 import select
@@ -49,6 +51,11 @@ class Processes(contextlib.ExitStack):
         self.started.append(process)
         return process
 
+    def kill(self, process: Process) -> None:
+        process.kill()
+        process.wait()
+        self.started.remove(process)
+
     def wait_until(self, description: str, condition: Callable[[], bool]) -> None:
         deadline = time.monotonic() + TIMEOUT_SECONDS
         while not condition():
@@ -62,6 +69,14 @@ class Processes(contextlib.ExitStack):
 
 def is_ready(http_port: int) -> bool:
     with contextlib.suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{http_port}/in-sync", timeout=5):
+        return True
+    return False
+
+
+def accepts_post(port: int, path: str, body: object) -> bool:
+    url = f"http://127.0.0.1:{port}{path}"
+    request = urllib.request.Request(url, json.dumps(body).encode(), {"content-type": "application/json"})
+    with contextlib.suppress(OSError, http.client.HTTPException), urllib.request.urlopen(request, timeout=5):
         return True
     return False
 
@@ -89,11 +104,13 @@ def compare(title: str, systems: Mapping[str, Callable[[], Figures]], rounds: in
     """Prints each system's medians, and the ratio of its rate to the first system's in the same round."""
     names = list(systems)
     results = [{name: systems[name]() for name in (names[::-1] if number % 2 else names)} for number in range(rounds)]
-    print(f"\n{title:34}{'per second':>11}{'p50 ms':>10}{'p99 ms':>10}  x {names[0]}")
+    has_ratios = len(names) > 1
+    print(f"\n{title:34}{'per second':>11}{'p50 ms':>10}{'p99 ms':>10}" + (f"  x {names[0]}" if has_ratios else ""))
     for name in names:
         rate = statistics.median(result[name].rate for result in results)
         p50 = statistics.median(result[name].p50_ms for result in results)
         p99 = statistics.median(result[name].p99_ms for result in results)
         ratios = [result[name].rate / result[names[0]].rate for result in results]
-        ratio = f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
-        print(f"{name:34}{rate:11,.0f}{p50:10.3f}{p99:10.3f}  {ratio}", flush=True)
+        ratio = f"  {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})" if has_ratios else ""
+        decimals = 1 if rate < 100 else 0
+        print(f"{name:34}{rate:11,.{decimals}f}{p50:10.3f}{p99:10.3f}{ratio}", flush=True)
