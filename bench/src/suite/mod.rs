@@ -44,9 +44,9 @@ The default run takes under 30 minutes after its builds. It compares the cluster
 with Redis and etcd. `--only` selects among all parts, and `--full --list` names them. \
 `bench/run --build` only installs and builds the programs of the selected parts.
 
-A run of only `overload`, `actors`, `tables`, `shared-connection` or `job-queue` replaces their \
-sections of report.md, and keeps the rest. Any other run rewrites the report from the stored \
-results. These are discarded after a day, or when the executable or the host changes.";
+A run of only `overload`, `actors`, `messages`, `tables`, `shared-connection` or `job-queue` \
+replaces their sections of report.md, and keeps the rest. Any other run rewrites the report from \
+the stored results. These are discarded after a day, or when the executable or the host changes.";
 
 /// `load suite`
 #[derive(Args)]
@@ -66,6 +66,10 @@ pub struct Suite {
     /// packages
     #[arg(long, default_value = "release", value_parser = ["release", "dist"])]
     profile: String,
+    /// Also measure Restate in the part `messages`, even if that part has a result. Restate runs
+    /// in a network namespace that has only loopback
+    #[arg(long)]
+    restate: bool,
     /// Repeat parts that already have results
     #[arg(long)]
     again: bool,
@@ -148,6 +152,7 @@ struct Session {
     settings: &'static plan::Settings,
     dynamo: PathBuf,
     profile: String,
+    restate: bool,
     /// Hash of the measured executable.
     build: String,
     /// The values of [`Record::host`] and [`Record::origin`].
@@ -175,6 +180,11 @@ impl Suite {
 
     fn selects(&self, part: &str) -> bool {
         self.size().selects(part, &self.only)
+    }
+
+    /// Whether a stored result of this part is discarded. It may lack Restate's figures.
+    fn repeats(&self, part: &str) -> bool {
+        self.selects(part) && (self.again || self.restate && part == scripts::MESSAGES)
     }
 
     fn selected(&self) -> Vec<String> {
@@ -284,7 +294,7 @@ impl Session {
             if records.len() < stored {
                 println!("discarding the results of another executable, host or day");
             }
-            records.retain(|record| !suite.again || !suite.selects(&record.part));
+            records.retain(|record| !suite.repeats(&record.part));
         }
         Ok(Session {
             size,
@@ -293,6 +303,7 @@ impl Session {
             settings: size.settings(),
             dynamo: suite.dynamo.clone(),
             profile: suite.profile.clone(),
+            restate: suite.restate,
             build,
             here: suite.here.clone(),
             data: results.join("data"),
@@ -519,10 +530,24 @@ mod tests {
         };
         assert!(is_self_contained("--only overload"));
         assert!(is_self_contained("--only actors --only job-queue"));
+        assert!(is_self_contained("--only messages --restate"));
         assert!(is_self_contained("--only overload/etcd --only overload/chain-sync"));
         for options in ["", "--only etcd", "--only overload --only micro", "--only missing"] {
             assert!(!is_self_contained(options), "{options}");
         }
+    }
+
+    #[test]
+    fn the_option_restate_repeats_only_the_part_messages() {
+        let repeated = |options: &str| {
+            let line = format!("load --here . --dynamo dynamo {options}");
+            let suite = Wrapped::parse_from(line.split_whitespace()).suite;
+            Vec::from_iter(["actors", "messages"].into_iter().filter(|part| suite.repeats(part)))
+        };
+        assert_eq!(repeated("--restate"), ["messages"]);
+        assert_eq!(repeated("--again"), ["actors", "messages"]);
+        assert_eq!(repeated("--again --only actors"), ["actors"]);
+        assert!(repeated("").is_empty() && repeated("--restate --only actors").is_empty());
     }
 
     #[test]

@@ -574,7 +574,7 @@ mod tests {
     #[test]
     fn plans_fit_into_the_time_they_promise() {
         assert!(minutes(Size::Quick) < 8.0, "{}", minutes(Size::Quick));
-        assert!(minutes(Size::Default) < 28.0, "{}", minutes(Size::Default));
+        assert!(minutes(Size::Default) < 29.0, "{}", minutes(Size::Default));
     }
 
     #[test]
@@ -594,7 +594,8 @@ mod tests {
             names.iter().any(|name| size.selects(name, only) && chosen(name, &[word.to_owned()]))
         };
         let included = "redis-aof/warm etcd/warm throughput half-peak failover/redis overload \
-                        start restart memory catch-up actors tables shared-connection job-queue";
+                        start restart memory catch-up actors messages tables shared-connection \
+                        job-queue";
         for word in included.split(' ') {
             assert!(has(Size::Default, &[], word), "{word}");
         }

@@ -7,6 +7,9 @@ use std::{fs, io, process::Command};
 /// The baseline of the part `actors`, which its script builds.
 const RACTOR: &str = "examples/ractor-calls";
 
+/// The part that can measure Restate.
+pub const MESSAGES: &str = "messages";
+
 pub struct Script {
     /// The name of the file and of the part, and the `kind` of its result.
     pub name: &'static str,
@@ -18,7 +21,7 @@ pub struct Script {
     full_options: &'static str,
 }
 
-pub const SCRIPTS: [Script; 4] = [
+pub const SCRIPTS: [Script; 5] = [
     Script {
         name: "actors",
         title: "Actors",
@@ -28,6 +31,17 @@ entities, beside `INCR`. The five nodes embed the library of the source tree. Ea
 the median of alternating turns; the range of a ratio is in parentheses.",
         seconds: 100.0,
         options: "--rounds 5",
+        full_options: "--rounds 9",
+    },
+    Script {
+        name: MESSAGES,
+        title: "Messages between entities",
+        description: "\
+Calls to entities over HTTP, messages between entities, and jobs, on three nodes. The rate of a
+chain counts its ten messages, and its latency covers all of them. Each figure is the median of the
+turns. With `--restate`, they alternate with Restate's; the range of a ratio is in parentheses.",
+        seconds: 70.0,
+        options: "--rounds 3",
         full_options: "--rounds 9",
     },
     Script {
@@ -67,14 +81,22 @@ at which workers found the queue empty, so that the producers may have limited i
     },
 ];
 
+impl Script {
+    fn options(&self, size: Size, restate: bool) -> String {
+        let options = if size == Size::Full { self.full_options } else { self.options };
+        let restate = if restate && self.name == MESSAGES { " --restate" } else { "" };
+        format!("{options}{restate}")
+    }
+}
+
 impl Session {
     /// Returns one record with the script's command line and output.
     pub(super) fn script(&self, script: &Script) -> io::Result<Vec<Record>> {
-        let options = if self.size == Size::Full { script.full_options } else { script.options };
+        let options = script.options(self.size, self.restate);
         let mut command = Command::new(self.here.join("large").join(script.name));
         command.args(options.split_whitespace()).env("TMPDIR", &self.data);
         // `bench/run` has built the programs. Another build could include later edits of the tree.
-        if matches!(script.name, "actors" | "tables") {
+        if matches!(script.name, "actors" | MESSAGES | "tables") {
             let program = format!("../target/bench/actor_calls_{}", self.profile);
             command.arg("--program").arg(self.here.join(program));
         } else {
@@ -95,7 +117,19 @@ impl Session {
 
 #[cfg(test)]
 mod tests {
-    use super::RACTOR;
+    use super::*;
+
+    #[test]
+    fn only_the_part_messages_measures_restate_and_only_on_request() {
+        let measuring = |size, restate| {
+            let has_option = |script: &&Script| script.options(size, restate).contains("--restate");
+            Vec::from_iter(SCRIPTS.iter().filter(has_option).map(|script| script.name))
+        };
+        for size in [Size::Default, Size::Full] {
+            assert_eq!(measuring(size, true), ["messages"]);
+            assert!(measuring(size, false).is_empty());
+        }
+    }
 
     #[test]
     fn the_suite_runs_the_ractor_program_that_the_script_builds() {
