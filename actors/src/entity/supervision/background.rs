@@ -2,16 +2,14 @@
 //!
 //! Rust cannot interrupt a function, so an abandoned thread runs until its handler returns.
 
-use super::INLINE_MAX;
-use super::{STACK_BYTES, Watched, input::HandlerInput};
+use super::{INLINE_MAX, Watched, input::HandlerInput, threads};
 use simpledynamo_data::entity::{Handled, Handler, Handling, HandlingError};
 use std::{
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering::Relaxed},
         mpsc::{self, RecvTimeoutError},
     },
-    thread,
     time::{Duration, Instant},
 };
 
@@ -25,10 +23,13 @@ pub(super) enum ThreadOutcome {
     Crashed,
 }
 
-enum HandlerProgress {
-    /// Has the id of the thread.
-    Begun(usize),
-    Ended(Result<Handled, HandlingError>),
+/// The state that a handler's thread shares with its caller.
+#[derive(Default)]
+struct Run {
+    /// The id of the thread, and the handler's start. A message would wake the caller once more.
+    began: OnceLock<(usize, Instant)>,
+    /// Set by the thread when it finishes, and by the caller on timeout. The first wins.
+    is_over: AtomicBool,
 }
 
 /// Calls `on_slow` if the handler takes longer than [`INLINE_MAX`].
@@ -40,54 +41,52 @@ pub(super) fn run_on_thread(
     on_slow: impl FnOnce(),
 ) -> ThreadOutcome {
     let (sender, receiver) = mpsc::channel();
-    // Set by the handler's thread when it finishes, and by the caller on timeout. The first wins.
-    let over = Arc::new(AtomicBool::new(false));
+    let run = Arc::new(Run::default());
     let work = HandlerInput::of(handling);
-    let (stats, is_over) = (handling.message.figures.clone(), over.clone());
+    let (stats, shared) = (handling.message.figures.clone(), run.clone());
     let (name, message) = (handling.name.to_owned(), handling.message.name);
-    let thread_main = move || {
-        // Sending fails only if the caller has stopped waiting. The flag `over` reports that below.
-        let _ = sender.send(HandlerProgress::Begun(crate::platform::thread_id()));
-        let began = Instant::now();
+    let task = move || {
+        let (_, began) =
+            shared.began.get_or_init(|| (crate::platform::thread_id(), Instant::now()));
         let watched = Watched::background(type_name, &name, message);
         let end = work.execute(handler);
         drop(watched);
         stats.note_run(&end, began.elapsed());
-        if is_over.swap(true, Relaxed) {
+        if shared.is_over.swap(true, Relaxed) {
             stats.abandoned.fetch_sub(1, Relaxed);
         } else {
-            let _ = sender.send(HandlerProgress::Ended(end));
+            // The caller waits for the winner of `is_over`.
+            let _ = sender.send(end);
         }
     };
-    let begun = thread::Builder::new()
-        .name("handler".to_owned())
-        .stack_size(STACK_BYTES)
-        .spawn(thread_main)
-        .is_ok();
-    let wait = || receiver.recv_timeout(most);
-    let given_up = &handling.message.figures.abandoned;
-    let mut progress = if begun { wait() } else { Err(RecvTimeoutError::Disconnected) };
-    let has_begun = matches!(progress, Ok(HandlerProgress::Begun(_)));
-    if let Ok(HandlerProgress::Begun(thread)) = progress {
-        progress = receiver.recv_timeout(INLINE_MAX);
-        if super::watchdog::crashed_thread() == Some(thread) {
+    if threads::run(Box::new(task)).is_err() {
+        return ThreadOutcome::NotBegun;
+    }
+    let is_pending = |end: &Result<_, _>| matches!(end, Err(RecvTimeoutError::Timeout));
+    let submitted = Instant::now();
+    let mut end = receiver.recv_timeout(INLINE_MAX);
+    while is_pending(&end) && run.began.get().is_none() && submitted.elapsed() < most {
+        end = receiver.recv_timeout(INLINE_MAX);
+    }
+    let began = run.began.get().filter(|_| is_pending(&end));
+    if let Some((thread, began)) = began {
+        end = receiver.recv_timeout(INLINE_MAX.saturating_sub(began.elapsed()));
+        if super::watchdog::crashed_thread() == Some(*thread) {
             return ThreadOutcome::Crashed;
         }
-        if progress.is_err() {
+        if is_pending(&end) {
             on_slow();
-            progress = receiver.recv_timeout(most.saturating_sub(INLINE_MAX));
+            end = receiver.recv_timeout(most.saturating_sub(INLINE_MAX));
         }
     }
-    if let Err(RecvTimeoutError::Timeout) = progress {
+    if is_pending(&end) {
+        let given_up = &handling.message.figures.abandoned;
         given_up.fetch_add(1, Relaxed);
-        if !over.swap(true, Relaxed) {
-            return if has_begun { ThreadOutcome::GivenUp } else { ThreadOutcome::NotBegun };
+        if !run.is_over.swap(true, Relaxed) {
+            return if began.is_some() { ThreadOutcome::GivenUp } else { ThreadOutcome::NotBegun };
         }
         given_up.fetch_sub(1, Relaxed);
-        progress = receiver.recv().map_err(|_| RecvTimeoutError::Disconnected);
+        end = receiver.recv().map_err(|_| RecvTimeoutError::Disconnected);
     }
-    match progress {
-        Ok(HandlerProgress::Ended(end)) => ThreadOutcome::Ended(end),
-        Ok(HandlerProgress::Begun(_)) | Err(_) => ThreadOutcome::NotBegun,
-    }
+    end.map_or(ThreadOutcome::NotBegun, ThreadOutcome::Ended)
 }

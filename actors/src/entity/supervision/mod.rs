@@ -21,6 +21,7 @@ mod input;
 mod policy;
 pub(crate) mod quarantine;
 mod sandbox;
+mod threads;
 mod timeouts;
 mod variants;
 mod watchdog;
