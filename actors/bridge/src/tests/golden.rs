@@ -384,8 +384,8 @@ const GOLDEN: &[(u16, &str, &str)] = &[
     (86, "RangeLists", "110000005600b573afc40a01020aac020001020106"),
     (87, "Backlog", "08000000570010f2018e0101"),
     (88, "Holding", "0d0000005800e23342a506b22b02ac0202"),
-    (89, "Deliver", ""),
-    (90, "Delivered", ""),
+    (89, "Deliver", "1500000059001c3dcf9c0e03612f78020aac020103622f7901"),
+    (90, "Delivered", "110000005a0080c1cf540a03612f78020aac020103"),
 ];
 
 /// Returns example traces, each with its hex frame around the empty message [`Missed`].
