@@ -307,6 +307,7 @@ impl Supervised<'_> {
                     return Err(self.refusal(WAITS, RefusalCause::Failure));
                 }
                 let outcome = self.on_thread(HANDLER_MAX);
+                this_try.into_iter().for_each(|it| TIMEOUTS.lock().remove(it));
                 if matches!(outcome, ThreadOutcome::Ended(Ok(_) | Err(HandlingError::NeedsRows(_))))
                 {
                     VariantRecord::BypassUntil(millis(Instant::now() + BYPASS_FOR))

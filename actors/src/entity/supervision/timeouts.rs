@@ -54,8 +54,12 @@ impl Timeouts {
         self.recent(now).find(|(it, _)| *it == wanted).map(|(_, timeout)| timeout)
     }
 
-    pub(super) fn add(&mut self, now: Instant, this: Try, timeout: Timeout) {
+    pub(super) fn remove(&mut self, this: Try) {
         self.0.retain(|(it, ..)| it.span != this.span);
+    }
+
+    pub(super) fn add(&mut self, now: Instant, this: Try, timeout: Timeout) {
+        self.remove(this);
         if self.0.len() == ENTRIES_MAX {
             self.0.pop_front();
         }
@@ -92,6 +96,8 @@ mod tests {
         assert_eq!(timeouts.of(now, try_of(2, 2).previous()), Some(Timeout::InSandbox));
         timeouts.add(now, try_of(2, 2), Timeout::Final);
         assert!(timeouts.defer(now, try_of(4, 2)));
+        timeouts.remove(try_of(4, 1));
+        assert!(timeouts.defer(now, try_of(6, 2)));
         assert_eq!(timeouts.of(now + LIFETIME, try_of(2, 2)), None);
     }
 }
