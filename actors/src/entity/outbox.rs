@@ -154,9 +154,10 @@ impl Outbox {
             while let Some((key, mut turn)) = turns.borrow_mut().begin(now, stagger) {
                 let (outbox, turns) = (self.clone(), turns.clone());
                 tokio::task::spawn_local(async move {
-                    let progress = outbox.process(&key, &mut turn).await;
-                    let wall = outbox.clock.now().wall;
-                    turns.borrow_mut().end(Instant::now(), wall, &key, turn, progress);
+                    if let Some(progress) = outbox.process(&key, &mut turn, &turns).await {
+                        let wall = outbox.clock.now().wall;
+                        turns.borrow_mut().end(Instant::now(), wall, &key, turn, progress);
+                    }
                     outbox.due.wake();
                 });
             }
@@ -188,8 +189,14 @@ impl Outbox {
         all.filter_map(changed).collect()
     }
 
-    /// Delivers some of an entity's outgoing messages, and fires its timers.
-    async fn process(self: &Rc<Self>, key: &Key, turn: &mut Turn) -> DeliveryProgress {
+    /// Delivers some of an entity's outgoing messages, and fires its timers. Returns `None` if
+    /// its receiver has too many turns already.
+    async fn process(
+        self: &Rc<Self>,
+        key: &Key,
+        turn: &mut Turn,
+        turns: &RefCell<Turns>,
+    ) -> Option<DeliveryProgress> {
         use DeliveryProgress::Made;
         self.metrics.outbox_retries.add(usize::from(turn.previous.is_some()));
         // The rank in the ring counts here. A message may be the cause of a suspicion.
@@ -201,12 +208,17 @@ impl Outbox {
         let mut timers = if turn.at == 0 { None } else { Some(self.wake(key, *turn).await) };
         // If the due time was a message's, it is still due, and grows old.
         if timers == Some(Made) && self.clock.now().wall.saturating_sub(turn.at) < STARVED_AFTER {
-            return Made;
+            return Some(Made);
         }
         // An outdated record costs only time, because the commands read the entity themselves.
         let record = self.store.send(LocalGet { key: key.clone() }).await.ok().flatten();
         let due = record.map(|it| DueParts::of(&it.datum, self.clock.now().wall));
         let DueParts { receivers, has_timer } = due.unwrap_or_default();
+        let stored = deliveries::stored_keys(key, &receivers);
+        if deliveries::first_receiver(&stored).is_some_and(|to| !turns.borrow_mut().admit(key, to))
+        {
+            return None;
+        }
         let messages = match receivers.is_empty() {
             true => DeliveryProgress::NothingDue,
             false => {
@@ -217,7 +229,7 @@ impl Outbox {
             timers = Some(self.wake(key, *turn).await);
         }
         let timers = timers.unwrap_or(messages);
-        if messages == Made || timers == Made { Made } else { messages.max(timers) }
+        Some(if messages == Made || timers == Made { Made } else { messages.max(timers) })
     }
 
     /// Runs a step, and repeats it once if it finds nothing. This replica stores a write before a

@@ -1,10 +1,9 @@
 //! Messages between entities: shared batches, forwarding, and the swarm's faults.
 
 use crate::{
-    delivery_scenes::{
-        self as scenes, key, name_with, send, show, start, submit, until_count, writes,
-    },
-    mailbox::{Do, Mailbox, NEWS},
+    delivery_scenes::{self as scenes, key, name_with, send, start, submit, until_count, writes},
+    fixtures::Counter,
+    mailbox::{Do, Mailbox, NEWS, Show},
 };
 use simpledynamo_actors::{
     entity,
@@ -23,9 +22,13 @@ use simpledynamo_actors::{
 };
 use simpledynamo_data::entity as commands;
 use simpledynamo_protocol::{
-    checker, command::Command, node::mismatch::NodeLimits, record::Key, ring::NodeId,
+    checker::{self, history::Outcome},
+    command::{Command, Reply},
+    node::mismatch::NodeLimits,
+    record::Key,
+    ring::NodeId,
 };
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 const NODE: NodeId = NodeId(5554);
 
@@ -48,6 +51,15 @@ with_both_strategies! {
     a_delivery_reads_before_a_quorum_has_its_message,
     the_first_replica_of_a_sender_stays_dead,
     a_message_stops_the_node_that_runs_it,
+}
+
+fn show(t: &mut Sim, node: NodeId, name: &str) -> Result<Mailbox, Failure> {
+    let failure = |text: String| Failure { text };
+    let (key, look) = entity::look::<Mailbox, _>(name, &Show).map_err(|it| failure(it.0))?;
+    match t.ask_key(node, key, look)? {
+        Outcome::Reply(Reply::Bulk(state)) => entity::reply(&state).map_err(failure),
+        other => Err(failure(format!("{name} cannot be read: {other}"))),
+    }
 }
 
 #[test]
@@ -156,6 +168,73 @@ fn a_sender_without_a_quorum_delays_no_other_sender() -> Result<(), Failure> {
         assert!(until_count(&mut t, &receiver, count)? < ms(500) || count == 1);
         t.advance(ms(400))?;
     }
+    Ok(())
+}
+
+#[test]
+fn a_receiver_without_a_quorum_delays_no_message_to_its_sender() -> Result<(), Failure> {
+    let mut t = start(Config::new(1));
+    let [home, second, third] = t.holders(&key("stranded"))?.try_into().unwrap();
+    let is_available = |nodes: &[NodeId]| !(nodes.contains(&second) && nodes.contains(&third));
+    let shop = name_with(&t, is_available)?;
+    let sender = name_with(&t, |nodes| is_available(nodes) && nodes.contains(&third))?;
+    assert_ne!(shop, sender);
+    t.crash(second);
+    t.crash(third);
+    submit(&mut t, home, &shop, &send("stranded", Do::Count));
+    t.advance(ms(5_000))?;
+    for count in 1..=40 {
+        submit(&mut t, home, &sender, &send(&shop, Do::Count));
+        assert!(until_count(&mut t, &shop, count)? < ms(500) || count == 1);
+        t.advance(ms(400))?;
+    }
+    assert_eq!(show(&mut t, home, &shop)?.sent["stranded"], 1);
+    Ok(())
+}
+
+#[test]
+fn a_message_behind_an_unknown_one_reaches_the_nodes_that_know_it() -> Result<(), Failure> {
+    let mut t = start(Config::new(1));
+    t.set_new_types(Config::new(1).with::<Counter>().entities);
+    let senders = t.holders(&key("sender"))?;
+    let others = Vec::from_iter(t.ids().into_iter().filter(|node| !senders.contains(node)));
+    let unknown = name_with(&t, |nodes| nodes == senders)?;
+    let known = name_with(&t, |nodes| nodes.first() == others.first())?;
+    let message = Do::Send(vec![unknown, known.clone()], Do::Count.into());
+    let (sender, ask) = entity::ask::<Mailbox, _>("sender", &message).unwrap();
+    t.ask_key(senders[0], sender, ask)?;
+    for node in &senders {
+        t.install_types(*node, true);
+        t.restart(*node).keep_disk();
+    }
+    t.advance(ms(5_000))?;
+    assert!(t.stored(others[0], &key(&known)).is_none());
+    t.advance(ms(57_000))?;
+    until_count(&mut t, &known, 1).map(drop)
+}
+
+/// A delivery that outlived its node would keep the data directory locked.
+#[test]
+fn a_running_delivery_ends_with_its_node() -> Result<(), Failure> {
+    let references_after_crash = |is_delivering: bool| {
+        let mut t = start(Config::new(1));
+        let (home, receiver) = distant_receiver(&mut t)?;
+        let runner = t.holders(&key(&receiver))?[0];
+        let metrics = t.inside(runner, |node| async move { Some(node.metrics) })?;
+        if is_delivering {
+            t.link(runner, home).optional().drop(1.0);
+            submit(&mut t, home, "sender", &send(&receiver, Do::Count));
+            while t.events(on::<Deliver>().to(runner)).is_empty() {
+                t.advance(ms(1))?;
+            }
+            t.advance(ms(2))?;
+            assert!(t.events(on::<Delivered>()).is_empty());
+        }
+        t.crash(runner);
+        t.advance(ms(10))?;
+        Ok::<_, Failure>(Arc::strong_count(&metrics))
+    };
+    assert_eq!(references_after_crash(true)?, references_after_crash(false)?);
     Ok(())
 }
 

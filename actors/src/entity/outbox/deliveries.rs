@@ -6,12 +6,14 @@
 use super::{DeliveryProgress, Outbox, Turn};
 use crate::{
     broken::{Rule, is_broken},
+    execution::Executor,
     transaction::RecentKeys,
 };
 use bytes::Bytes;
 use futures::future::{FutureExt, LocalBoxFuture, Shared};
 use simpledynamo_data::{
     entity::{self, DECLARED, jobs},
+    operation::Command,
     value::{Key, database::Database},
 };
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};
@@ -80,9 +82,11 @@ pub(super) fn first_receiver(receivers: &[Key]) -> Option<&Key> {
     receivers.iter().find(|key| !jobs::is_job(key))
 }
 
-fn stored_keys(sender: &Key, receivers: &[Bytes]) -> Vec<Key> {
+/// The keys that a delivery to these receivers declares.
+pub(super) fn stored_keys(sender: &Key, receivers: &[Bytes]) -> Vec<Key> {
     let database = |to| if entity::is_global(to) { Database::ZERO } else { Database::of(sender).0 };
-    receivers.iter().filter(|to| *to != entity::LOG).map(|to| database(to).key(to)).collect()
+    let declared = receivers.iter().take(DECLARED_MAX).filter(|to| *to != entity::LOG);
+    declared.map(|to| database(to).key(to)).collect()
 }
 
 impl Outbox {
@@ -99,15 +103,16 @@ impl Outbox {
                 return progress;
             }
         }
-        let receivers = stored_keys(sender, receivers.get(..DECLARED_MAX).unwrap_or(receivers));
+        let receivers = stored_keys(sender, receivers);
         match (self.route(sender, &receivers, turn).await, receivers.split_at_checked(1)) {
             // An unavailable receiver must not delay the messages before its own.
             (DeliveryProgress::Delayed, Some((first, [_, ..]))) => {
                 self.route(sender, first, turn).await
             }
             // A message becomes a dead letter only after all candidates have just declined it.
+            // A message to another receiver has other candidates.
             (DeliveryProgress::UnknownMessage, _) if turn.is_forced => {
-                self.multicast(sender, *turn).await
+                self.run_delivery(sender, receivers.get(..1).unwrap_or_default(), *turn).await
             }
             (progress, _) => progress,
         }
@@ -128,7 +133,9 @@ impl Outbox {
                 outbox.running.by_sender.borrow_mut().remove(&sender);
                 progress
             };
-            delivery.boxed_local().shared()
+            // The runtime owns the task, and drops it at the node's stop. It holds the store.
+            let task = tokio::task::spawn_local(delivery);
+            task.map(|end| end.unwrap_or(DeliveryProgress::Delayed)).boxed_local().shared()
         };
         let running = &self.running.by_sender;
         let delivery = running.borrow_mut().entry(sender.clone()).or_insert_with(start).clone();
@@ -136,18 +143,21 @@ impl Outbox {
     }
 
     async fn run_delivery(&self, sender: &Key, receivers: &[Key], turn: Turn) -> DeliveryProgress {
-        // A key without a quorum would hold up the whole batch until its deadline.
-        if !self.can_reach(sender, receivers) || is_broken(Rule::ReceiversDeclared) {
+        // A key without a quorum would hold up the batches of all these keys until its deadline.
+        for key in receivers.iter().chain([sender]).filter(|key| !self.replicas.has_quorum(key)) {
+            let executor = Executor::new(&self.transactions, self.context(Turn::default()));
+            if let Err(error) = executor.execute_on_key(key, Command::Exists).await {
+                return self.run_step(sender, async { Err(error.into_text()) }).await.0;
+            }
+        }
+        if is_broken(Rule::ReceiversDeclared) {
             return self.deliver_batch(sender, receivers.len().max(1), turn).await.0;
         }
-        let options = [DECLARED, BATCH_MAX.to_string().into()];
+        let limit = if turn.is_forced { 1 } else { BATCH_MAX };
+        let options = [DECLARED, limit.to_string().into()];
         let args = entity::deliver(Database::of(sender).1).into_iter().chain(options).collect();
         let step = self.run_step(sender, self.transact(sender, receivers, args, turn));
         self.running.limited(first_receiver(receivers).unwrap_or(sender), step).await.0
-    }
-
-    pub(super) fn can_reach(&self, sender: &Key, receivers: &[Key]) -> bool {
-        receivers.iter().chain([sender]).all(|key| self.replicas.has_quorum(key))
     }
 
     async fn multicast(&self, sender: &Key, turn: Turn) -> DeliveryProgress {

@@ -163,8 +163,8 @@ impl Outbox {
             topics::is_topic(key) || names.and_then(|(name, _)| self.entities.find(name)).is_some()
         };
         // This node may be the one that is cut off.
-        let can_run =
-            first_receiver(&receivers).is_some_and(is_known) && self.can_reach(&sender, &receivers);
+        let can_reach = receivers.iter().chain([&sender]).all(|key| self.replicas.has_quorum(key));
+        let can_run = can_reach && first_receiver(&receivers).is_some_and(is_known);
         let progress = match can_run {
             true => Some(self.deliver_here(&sender, &receivers, is_suspect).await),
             false => None,

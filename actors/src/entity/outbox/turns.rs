@@ -7,7 +7,7 @@ use super::{
 };
 use simpledynamo_data::value::{Key, WallMillis};
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 use tokio::time::Instant;
@@ -15,18 +15,38 @@ use tokio::time::Instant;
 /// The most entities whose timers fire at the same time.
 const TIMER_TURNS_MAX: usize = 64;
 /// The same for outboxes. Most of these turns only wait for a batch that they share.
-const MESSAGE_TURNS_MAX: usize = 512;
+const MESSAGE_TURNS_MAX: usize = 8 * RECEIVER_TURNS_MAX;
+/// The most of them that deliver to one receiver. A slow one would otherwise take all turns.
+const RECEIVER_TURNS_MAX: usize = 128;
 
 #[derive(Default)]
 pub(super) struct Turns {
     pub(super) queue: DueQueue,
-    /// The work with which each running turn began.
-    busy: BTreeMap<Key, DueWork>,
-    /// The running turns that began with a timer.
+    /// The entities whose turns run, or wait in [`Senders`].
+    busy: BTreeMap<Key, RunningTurn>,
     timer_turns: usize,
+    message_turns: usize,
+    by_receiver: BTreeMap<Key, Senders>,
     paused: BTreeMap<Key, OutboxBackoff>,
     /// The entities that have had a suspect turn, and have been due ever since.
     suspect: BTreeSet<Key>,
+    /// The same for a forced turn. Each message of a backlog would otherwise have its own wait.
+    forced: BTreeSet<Key>,
+}
+
+struct RunningTurn {
+    /// The work with which the turn began.
+    begun: DueWork,
+    /// Whether the turn counts toward [`TIMER_TURNS_MAX`].
+    is_for_timers: bool,
+    receiver: Option<Key>,
+}
+
+/// The entities whose next messages go to one receiver.
+#[derive(Default)]
+struct Senders {
+    running: usize,
+    waiting: VecDeque<Key>,
 }
 
 /// An entity's pause after a turn that has left its work unchanged at this replica.
@@ -49,6 +69,7 @@ impl Turns {
         }
         if work.is_none() {
             self.suspect.remove(key);
+            self.forced.remove(key);
         }
         if !self.busy.contains_key(key) {
             self.enqueue(key);
@@ -62,21 +83,66 @@ impl Turns {
     pub(super) fn begin(&mut self, now: Instant, stagger: Duration) -> Option<(Key, Turn)> {
         self.queue.advance(now, stagger);
         let has_room = match self.queue.peek()?.at {
-            0 => self.busy.len() - self.timer_turns < MESSAGE_TURNS_MAX,
+            0 => self.message_turns < MESSAGE_TURNS_MAX,
             _ => self.timer_turns < TIMER_TURNS_MAX,
         };
         let (key, work) = has_room.then(|| self.queue.pop())??;
-        self.busy.insert(key.clone(), work);
-        self.timer_turns += usize::from(work.at > 0);
+        let is_for_timers = work.at > 0;
+        self.busy.insert(key.clone(), RunningTurn { begun: work, is_for_timers, receiver: None });
+        *self.count(is_for_timers) += 1;
         let last = self.paused.get(&key).map(|paused| paused.last);
+        if last == Some(DeliveryProgress::UnknownMessage)
+            && now >= work.waits_since + UNKNOWN_MESSAGE_WAIT
+        {
+            self.forced.insert(key.clone());
+        }
         let turn = Turn {
             at: work.at,
-            is_forced: last == Some(DeliveryProgress::UnknownMessage)
-                && now >= work.waits_since + UNKNOWN_MESSAGE_WAIT,
+            is_forced: self.forced.contains(&key),
             is_suspect: work.is_recovered || self.suspect.contains(&key),
             previous: last,
         };
         Some((key, turn))
+    }
+
+    fn count(&mut self, is_for_timers: bool) -> &mut usize {
+        if is_for_timers { &mut self.timer_turns } else { &mut self.message_turns }
+    }
+
+    /// Returns whether a turn may go on to deliver to `receiver`. Otherwise it is over, without
+    /// [`Turns::end`], and the entity has its next turn after another one to that receiver.
+    pub(super) fn admit(&mut self, key: &Key, receiver: &Key) -> bool {
+        let Some(turn) = self.busy.get_mut(key) else { return false };
+        let was_for_timers = turn.is_for_timers;
+        let senders = self.by_receiver.entry(receiver.clone()).or_default();
+        let has_room = senders.running < RECEIVER_TURNS_MAX;
+        if has_room {
+            senders.running += 1;
+            turn.receiver = Some(receiver.clone());
+            // A message that is tried again has a due time, and must not delay the timers.
+            turn.is_for_timers &= self.message_turns == MESSAGE_TURNS_MAX;
+            let is_for_timers = turn.is_for_timers;
+            *self.count(is_for_timers) += 1;
+        } else {
+            senders.waiting.push_back(key.clone());
+        }
+        *self.count(was_for_timers) -= 1;
+        has_room
+    }
+
+    /// Gives the free turns of a receiver to its waiting senders.
+    fn release(&mut self, receiver: Key) {
+        let Some(mut senders) = self.by_receiver.remove(&receiver) else { return };
+        senders.running -= 1;
+        // A released sender may have nothing left to deliver, so the last turn releases all.
+        let free = if senders.running == 0 { usize::MAX } else { 1 };
+        for key in senders.waiting.drain(..free.min(senders.waiting.len())) {
+            self.busy.remove(&key);
+            self.enqueue(&key);
+        }
+        if senders.running > 0 {
+            self.by_receiver.insert(receiver, senders);
+        }
     }
 
     pub(super) fn end(
@@ -87,9 +153,11 @@ impl Turns {
         turn: Turn,
         last: DeliveryProgress,
     ) {
-        let Some(begun) = self.busy.remove(key) else { return };
-        self.timer_turns -= usize::from(begun.at > 0);
-        debug_assert!(self.timer_turns <= self.busy.len());
+        let Some(RunningTurn { begun, is_for_timers, receiver }) = self.busy.remove(key) else {
+            return;
+        };
+        *self.count(is_for_timers) -= 1;
+        receiver.into_iter().for_each(|receiver| self.release(receiver));
         let earlier = self.paused.remove(key).filter(|_| last != DeliveryProgress::Made);
         let Some(work) = self.queue.get(key) else { return };
         if turn.is_suspect {
@@ -160,6 +228,46 @@ mod tests {
         assert_eq!(begin_all(&mut turns, now).len(), MESSAGE_TURNS_MAX + 1);
         add(&mut turns, "last", 0, 0, now);
         assert_eq!(begin_all(&mut turns, now), [""; 0]);
+    }
+
+    #[test]
+    fn the_senders_to_a_slow_receiver_leave_turns_for_others() {
+        // A message has a due time after a failed try.
+        for at in [0, 1] {
+            let (mut turns, now, slow) = (Turns::default(), Instant::now(), Key::from("slow"));
+            let name = |number: usize| format!("{number:04}");
+            (0..2 * MESSAGE_TURNS_MAX).for_each(|it| add(&mut turns, &name(it), at, 0, now));
+            let mut admitted = 0;
+            while let Some((key, _)) = turns.begin(now, STAGGER) {
+                admitted += usize::from(turns.admit(&key, &slow));
+            }
+            assert_eq!(admitted, RECEIVER_TURNS_MAX);
+            add(&mut turns, "message", 0, 0, now);
+            add(&mut turns, "timer", 90, 0, now);
+            assert_eq!(begin_all(&mut turns, now), ["message", "timer"]);
+
+            end(&mut turns, &name(0), now, DeliveryProgress::Delayed);
+            assert_eq!(begin_all(&mut turns, now), [name(RECEIVER_TURNS_MAX)]);
+            (1..admitted).for_each(|it| end(&mut turns, &name(it), now, DeliveryProgress::Delayed));
+            assert!(turns.by_receiver.is_empty() && turns.busy.len() == 3);
+        }
+    }
+
+    #[test]
+    fn a_backlog_of_unknown_messages_waits_only_once() {
+        let (mut turns, now) = (Turns::default(), Instant::now());
+        let later = now + UNKNOWN_MESSAGE_WAIT;
+        add(&mut turns, "a", 0, 0, now);
+        assert!(!turns.begin(now, STAGGER).unwrap().1.is_forced);
+        end(&mut turns, "a", now, DeliveryProgress::UnknownMessage);
+        for _ in 0..2 {
+            assert!(turns.begin(later, STAGGER).unwrap().1.is_forced);
+            end(&mut turns, "a", now, DeliveryProgress::Made);
+            add(&mut turns, "a", 0, 0, later);
+        }
+        turns.update(&Key::from("a"), None);
+        add(&mut turns, "a", 0, 0, later);
+        assert!(!turns.begin(later, STAGGER).unwrap().1.is_forced);
     }
 
     #[test]

@@ -110,7 +110,8 @@ fn deliver_batch(
     let sender = Rc::unwrap_or_clone(load(exec, key)?);
     let mut positions = select(exec, key, &sender, limit, blocked);
     if is_declared {
-        positions.truncate(count_read(exec, &sender, &positions).max(1));
+        // The caller has asked the replicas of the declared receivers only.
+        positions.truncate(count_read(exec, &sender, &positions).max(usize::from(!is_forced)));
     }
     positions.truncate(read_receivers(exec, &sender, &positions)?);
     let mut batch = Batch { key, sender, is_forced, served: BTreeSet::new(), bytes: 0 };
