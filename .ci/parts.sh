@@ -18,7 +18,7 @@ trials=(full controls doc msrv release install containers hosts differential bac
 tool_tests=(cli:: entity_checks:: file_edits:: flow:: inspection:: key_browser:: simulate::)
 
 # The releases that hide their internal modules. tests/released/paths.rs covers the earlier ones.
-releases=(29c86ae 34bfe47 1c606e4)
+releases=(29c86ae 34bfe47 1c606e4 fb8c22a)
 
 list_parts() {
     sed -n '/^# /h; /^part_/{s/^part_\([a-z]*\).*/\1/; G; s/\n# /\t/p}' .ci/parts.sh | expand -t 12

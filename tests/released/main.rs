@@ -8,7 +8,8 @@
 //! (468a27a) adds the ring map; `ring_map.rs` describes its archives. Release 0.3.0 (29c86ae) has
 //! format 7, too. Format 8 (9d5aa67) adds chunks and the empty key. Format 9 (f76ca40) adds compact
 //! outboxes and timers. Format 10 (034d40d) adds key groups, and is also that of releases 0.4.0
-//! (34bfe47) and 0.5.0 (1c606e4). Format 11 (ddb216d) adds the tables of entities.
+//! (34bfe47) and 0.5.0 (1c606e4). Format 11 (ddb216d) adds the tables of entities, and is also
+//! that of release 0.6.0 (fb8c22a).
 //!
 //! `COMMIT/quorum.tar.gz` and `COMMIT/chain.tar.gz` contain a `cluster.toml` and the data
 //! directories, as that release left them. `COMMIT/programs.rs` uses the Rust interface as the
@@ -22,6 +23,8 @@ mod chunks;
 mod diary;
 mod entities;
 mod key_groups;
+#[path = "fb8c22a/market.rs"]
+mod market;
 mod multicast;
 mod paths;
 #[path = "1c606e4/programs.rs"]
@@ -34,9 +37,12 @@ mod programs_of_2b1d859;
 mod programs_of_34bfe47;
 #[path = "b195911/programs.rs"]
 mod programs_of_b195911;
+#[path = "fb8c22a/programs.rs"]
+mod programs_of_fb8c22a;
 mod release_0_3;
 mod release_0_4;
 mod release_0_5;
+mod release_0_6;
 mod ring_changes;
 mod ring_map;
 #[path = "1c606e4/shop.rs"]
