@@ -5,10 +5,12 @@
 //! $ cargo run --example server call counter/page/home Add 1
 //! $ cargo run --example server call counter/tickets Issue
 //! $ cargo run --example server call counter/tickets Tickets
+//! $ cargo run --example server call counter/a Count '{"steps": 4, "to": "b"}'
+//! $ cargo run --example server call counter/b Log 0
 //! ```
 
 use serde::{Deserialize, Serialize};
-use simpledynamo::{Cx, Failed, Handle, JobCx, Loaded, Look, Table, entity};
+use simpledynamo::{Answer, Cx, Failed, Handle, JobCx, Loaded, Look, Table, entity};
 use std::process::ExitCode;
 
 #[global_allocator]
@@ -18,6 +20,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const TICKETS: Table<u64, bool> = Table::new("tickets");
 /// The number of latest tickets that stay in the table after their delivery.
 const TICKETS_KEPT: u64 = 5;
+/// The sender and the number of each report or receipt, in the order of their arrival.
+const LOG: Table<u64, (String, u64)> = Table::new("log");
 
 #[derive(Default, Serialize, Deserialize)]
 struct Counter(u64);
@@ -79,7 +83,73 @@ impl Look<Tickets> for Counter {
     }
 }
 
-entity!(Counter as "counter": Add, Issue, Delivered, Tickets);
+/// Counts in steps of one, and reports each number to another counter. Even numbers get a receipt.
+#[derive(Serialize, Deserialize)]
+struct Count {
+    steps: u8,
+    to: String,
+}
+
+impl Handle<Count> for Counter {
+    type Reply = u64;
+    fn handle(&mut self, Count { steps, to }: Count, cx: &mut Cx<Self>) -> u64 {
+        for _ in 0..steps {
+            self.0 += 1;
+            let report = Report { from: cx.key.clone(), number: self.0 };
+            if self.0.is_multiple_of(2) {
+                cx.ask::<Counter, _>(&to, report);
+            } else {
+                cx.send::<Counter, _>(&to, report);
+            }
+        }
+        self.0
+    }
+}
+
+/// Appends a row to the log, and replies with its position.
+#[derive(Serialize, Deserialize)]
+struct Report {
+    from: String,
+    number: u64,
+}
+
+impl Handle<Report> for Counter {
+    type Reply = u64;
+    fn try_handle(&mut self, Report { from, number }: Report, cx: &mut Cx<Self>) -> Loaded<u64> {
+        let log = cx.table(LOG);
+        let position = log.len()?;
+        log.put(position, (from, number));
+        Ok(position)
+    }
+}
+
+/// The sender of a report logs the position that the report has at its receiver.
+type Receipt = Answer<Counter, Report>;
+
+impl Handle<Receipt> for Counter {
+    type Reply = ();
+    fn try_handle(&mut self, receipt: Receipt, cx: &mut Cx<Self>) -> Loaded<()> {
+        let log = cx.table(LOG);
+        match receipt.reply {
+            Ok(position) => log.put(log.len()?, (receipt.from, position)),
+            Err(why) => cx.refuse(why),
+        }
+        Ok(())
+    }
+}
+
+/// Lists up to 500 rows of the log, from a position on.
+#[derive(Serialize, Deserialize)]
+struct Log(u64);
+
+impl Look<Log> for Counter {
+    type Reply = Vec<(String, u64)>;
+    fn try_look(&self, Log(first): Log, cx: &Cx<Self>) -> Loaded<Self::Reply> {
+        Ok(cx.table(LOG).range(first.., 500)?.into_iter().map(|(_, row)| row).collect())
+    }
+}
+
+entity!(Counter as "counter": Add, Issue, Delivered, Tickets, Count, Report, Receipt, Log);
 
 async fn deliver((counter, number): (String, u64), cx: JobCx) -> Result<(), Failed> {
     cx.ring.get::<Counter>(&counter).ask(Delivered(number)).await
