@@ -8,8 +8,10 @@ import shutil
 import signal
 import subprocess
 import tempfile
+import tomllib
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from typing import NamedTuple
 
 from nodes import PATIENCE, Cluster, ErrorReply
 
@@ -91,6 +93,18 @@ async def has_entities(program: Path, first_port: int) -> bool:
         finally:
             cluster.close()
     return True
+
+
+class Formats(NamedTuple):
+    # `DataFormat::directory` of the format that a program needs to open the node's directory.
+    directory: int
+    # `DataFormat::wire` of the newest format that the node has enabled.
+    enabled: int
+
+
+def formats(cluster: Cluster, node: int) -> Formats:
+    identity = tomllib.loads((cluster.folder / f"data/{node}/identity.toml").read_text())
+    return Formats(identity["format"], identity["contents"])
 
 
 def record(cluster: Cluster, **sample: object) -> None:
