@@ -315,7 +315,6 @@ impl Rule {
             | Rule::TakeoverChecks
             | Rule::ReceiversDeclared
             | Rule::RunsAtReceiver
-            | Rule::HotSenderStays
             | Rule::UnansweredIsSuspect
             | Rule::LivesCompared => &[Replication::Quorum, Replication::Chain],
             Rule::TailConfirms
@@ -327,6 +326,7 @@ impl Rule {
             | Rule::WalkBeforeVote
             | Rule::RestartNeedsAllMembers
             | Rule::ForcedEpochSkips
+            | Rule::HotSenderStays
             | Rule::DurableSeat => &[Replication::Chain],
         }
     }
