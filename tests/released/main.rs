@@ -9,7 +9,7 @@
 //! format 7, too. Format 8 (9d5aa67) adds chunks and the empty key. Format 9 (f76ca40) adds compact
 //! outboxes and timers. Format 10 (034d40d) adds key groups, and is also that of releases 0.4.0
 //! (34bfe47) and 0.5.0 (1c606e4). Format 11 (ddb216d) adds the tables of entities, and is also
-//! that of release 0.6.0 (fb8c22a).
+//! that of release 0.6.0 (fb8c22a). Format 12 (cc77e06) adds idempotency tables.
 //!
 //! `COMMIT/quorum.tar.gz` and `COMMIT/chain.tar.gz` contain a `cluster.toml` and the data
 //! directories, as that release left them. `COMMIT/programs.rs` uses the Rust interface as the
@@ -22,6 +22,7 @@ mod chunks;
 #[path = "a85240e/diary.rs"]
 mod diary;
 mod entities;
+mod idempotency;
 mod key_groups;
 #[path = "fb8c22a/market.rs"]
 mod market;

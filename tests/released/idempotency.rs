@@ -1,0 +1,55 @@
+//! Data format 12. Its cluster was killed with two entities that have idempotency tables. One also
+//! has a table of its own. The wall clock showed the year 2100, so that the keys have not expired.
+
+#[path = "cc77e06/counter.rs"]
+mod counter;
+
+use crate::{Cluster, is_child_process, support::RespConnection};
+use counter::Counter;
+use simpledynamo::Ring;
+
+const KEYS: u64 = 100;
+
+/// Repeats all stored keys, and then sends a further one twice.
+fn check_keys(client: &mut RespConnection, further: &str) {
+    let stored = (1..=KEYS).map(|number| (number, number.to_string()));
+    for (number, id) in stored.chain([1, 1].map(|more| (KEYS + more, further.to_owned()))) {
+        let add = format!("DYNAMO CALL counter/plain Add 1 ID add-{id}");
+        assert_eq!(client.ask(&add), number.to_string());
+        let body = format!(r#"{{"from": "x", "number": {number}}}"#);
+        let id = format!("report-{id}");
+        let report = ["DYNAMO", "CALL", "counter/rows", "Report", &body, "ID", &id];
+        let position = (number - 1).to_string().into_bytes();
+        assert_eq!(client.call(&report.map(str::as_bytes)), [position]);
+    }
+    let rows = format!(":{}", KEYS + 1);
+    assert_eq!(client.lines("DYNAMO ROWS counter/rows"), ["log", "u64", &rows]);
+}
+
+fn check(archive: &str) {
+    if !is_child_process() {
+        return;
+    }
+    let cluster = Cluster::unpack(archive);
+    let _nodes = [5554, 5556, 5558, 5560, 5562].map(|id| {
+        let joining = Ring::open(cluster.nodes.path("cluster.toml")).unwrap();
+        joining.data_dir(cluster.nodes.path("data")).with::<Counter>().join(id).unwrap()
+    });
+    cluster.nodes.wait_in_sync();
+    let mut client = cluster.clients().remove(0);
+    cluster.nodes.run("backup all.rdb").unwrap();
+    check_keys(&mut client, "after-the-backup");
+    cluster.nodes.run("restore all.rdb --replace").unwrap();
+    check_keys(&mut client, "after-the-restore");
+}
+
+#[test]
+fn quorums_of_cc77e06_keep_their_idempotency_keys() {
+    check("cc77e06/quorum.tar.gz");
+}
+
+#[test]
+#[ignore = "long tier"]
+fn chains_of_cc77e06_keep_their_idempotency_keys() {
+    check("cc77e06/chain.tar.gz");
+}
