@@ -246,7 +246,8 @@ fn next(_client: u32, _count: u64, rng: &mut Rng) -> (Key, Command) {
     let from = rng.below(MAILBOXES).to_string();
     let message = match rng.below(100) {
         0..35 => {
-            let id = format!("id-{}", rng.below(60));
+            // Long ids soon move into pages.
+            let id = format!("{:0>200}", rng.below(60));
             return entity::ask_once::<Mailbox, _>("1", &Do::Count, &id).unwrap();
         }
         35..65 => send(&name(rng), Do::Count),

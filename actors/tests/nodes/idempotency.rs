@@ -32,7 +32,7 @@ fn an_idle_entity_frees_its_expired_keys() -> Result<(), Failure> {
     for replication in [Replication::Quorum, Replication::Chain] {
         let config = Config { replication, tiny_pages: Some(ms(50)), ..Config::new(1) };
         let mut t = config.with::<Counter>().start().strict();
-        for id in 1..=40 {
+        for id in 1..=70 {
             assert_eq!(add(&mut t, id)?, id);
         }
         let began = t.elapsed();
@@ -41,13 +41,13 @@ fn an_idle_entity_frees_its_expired_keys() -> Result<(), Failure> {
 
         t.clock().advance(59 * MINUTE);
         t.advance(ms(1_500))?;
-        assert_eq!([add(&mut t, 1)?, add(&mut t, 40)?], [1, 40]);
+        assert_eq!([add(&mut t, 1)?, add(&mut t, 70)?], [1, 70]);
         t.clock().advance(MINUTE);
         t.advance(ms(1_500))?;
         t.until_pages_settle()?;
         let (pages, bytes) = footprint(&t);
         assert!(pages == 0 && bytes < 3 * 32, "{pages} pages and {bytes} bytes");
-        assert_eq!(add(&mut t, 40)?, 41);
+        assert_eq!(add(&mut t, 70)?, 71);
     }
     Ok(())
 }

@@ -38,7 +38,7 @@ fn further_keys_stay_in_the_entity_and_belong_to_their_messages() {
     for _ in 0..2 {
         (1..=300).for_each(|id| assert_eq!(keys.keyed(id), id));
     }
-    assert_eq!((keys.stored.len(), keys.key_counts()), (1, (16, 284)));
+    assert_eq!((keys.stored.len(), keys.key_counts()), (1, (0, 300)));
     assert!(keys.once("id-300", note("other")).unwrap_err().contains("another message"));
     let listing = keys.execute(&args_of(commands::tables(b"probe/a")));
     assert_eq!(listing, Ok(Frame::Array(Vec::new())));
@@ -47,14 +47,14 @@ fn further_keys_stay_in_the_entity_and_belong_to_their_messages() {
 #[test]
 fn a_key_lasts_for_an_hour_and_its_table_for_an_hour_after_its_last_key() {
     let mut keys = with_tables();
-    (1..=20).for_each(|id| _ = keys.keyed(id));
+    (1..=70).for_each(|id| _ = keys.keyed(id));
     keys.run_until(HOUR - 1);
-    keys.keyed(21);
+    keys.keyed(71);
     keys.run_until(HOUR + 1);
-    assert_eq!([22, 21, 20, 20].map(|id| keys.keyed(id)), [22, 21, 23, 23]);
-    assert_eq!(keys.key_counts(), (0, 7));
+    assert_eq!([72, 71, 70, 70].map(|id| keys.keyed(id)), [72, 71, 73, 73]);
+    assert_eq!(keys.key_counts(), (0, 73));
     keys.run_until(2 * HOUR);
-    assert_eq!((keys.keyed(22), keys.key_counts()), (22, (0, 2)));
+    assert_eq!((keys.keyed(72), keys.key_counts()), (72, (0, 2)));
     keys.run_until(2 * HOUR + 1);
     assert!(matches!(keys.probe(), Datum::Packed { .. }) && keys.probe().due_at().is_none());
 }
@@ -63,20 +63,20 @@ fn a_key_lasts_for_an_hour_and_its_table_for_an_hour_after_its_last_key() {
 fn a_node_with_a_slower_clock_finds_and_adds_keys() {
     let mut keys = with_tables();
     keys.context.wall = 5 * HOUR;
-    (1..=20).for_each(|id| _ = keys.keyed(id));
+    (1..=70).for_each(|id| _ = keys.keyed(id));
     keys.context.wall = 5 * HOUR - 1;
-    assert_eq!([20, 21, 21].map(|id| keys.keyed(id)), [20, 21, 21]);
+    assert_eq!([70, 71, 71].map(|id| keys.keyed(id)), [70, 71, 71]);
     keys.run_until(6 * HOUR - 1);
-    assert_eq!((keys.keyed(20), keys.key_counts()), (20, (16, 4)));
+    assert_eq!((keys.keyed(70), keys.key_counts()), (70, (0, 70)));
 }
 
 #[test]
 fn the_keys_outlast_the_end_of_their_entity() {
     let mut keys = with_tables();
-    (1..=20).for_each(|id| _ = keys.keyed(id));
+    (1..=70).for_each(|id| _ = keys.keyed(id));
     keys.ask("a", Do::End).unwrap();
     keys.run_until(HOUR);
-    assert_eq!((keys.keyed(20), keys.notes("a").len()), (20, 0));
+    assert_eq!((keys.keyed(70), keys.notes("a").len()), (70, 0));
     keys.run_until(HOUR + 1);
     assert_eq!(keys.live_keys(), 0);
 }
@@ -88,7 +88,7 @@ fn keys_spill_until_all_nodes_read_tables_and_are_found_afterwards() {
     assert!(keys.stored.len() == 5 && !keys.probe().has_idempotency_tables());
     keys.context.stores_idempotency_tables = true;
     assert_eq!([1, 260, 261, 261].map(|id| keys.keyed(id)), [1, 260, 261, 261]);
-    assert_eq!((keys.stored.len(), keys.key_counts()), (5, (256, 1)));
+    assert_eq!((keys.stored.len(), keys.key_counts()), (5, (0, 257)));
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn a_record_that_is_too_large_for_a_row_is_spilled() {
 fn a_dump_has_the_keys_and_needs_the_format_for_its_restore() {
     for has_ended in [false, true] {
         let mut keys = with_tables();
-        (1..=20).for_each(|id| _ = keys.keyed(id));
+        (1..=70).for_each(|id| _ = keys.keyed(id));
         if has_ended {
             keys.ask("a", Do::End).unwrap();
         }
@@ -113,6 +113,6 @@ fn a_dump_has_the_keys_and_needs_the_format_for_its_restore() {
         assert!(other.execute(&restore).unwrap_err().contains(IDEMPOTENCY_TABLES_DISABLED));
         other.context.stores_idempotency_tables = true;
         other.execute(&restore).unwrap();
-        assert_eq!((other.keyed(20), other.key_counts()), (20, (16, 4)));
+        assert_eq!((other.keyed(70), other.key_counts()), (70, (0, 70)));
     }
 }

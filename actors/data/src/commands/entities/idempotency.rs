@@ -1,6 +1,6 @@
 //! Idempotency keys: an entity handles a message with a given id once, and then repeats its reply.
 //!
-//! The entity holds the first records and those of producers inline. Further ones go into its
+//! The entity holds a few records, and those of producers, inline. More of them move into its
 //! [idempotency tables](crate::types::tables::IdempotencyTables). Until all nodes read these, and if a
 //! reply is too large for a row, a record is *spilled* to a key of its own, which expires. A message
 //! with an id then needs a transaction.
@@ -27,7 +27,8 @@ use std::rc::Rc;
 /// The most records inside an entity, all of which travel with each of its writes.
 const INLINE_MAX: usize = 256;
 /// The most inline records of other senders than producers, and their bytes, once tables are enabled.
-const BESIDE_TABLES_MAX: (usize, usize) = (16, 4 * 1024);
+/// Up to that size, a write costs less than the write of a page.
+const BESIDE_TABLES_MAX: (usize, usize) = (64, 4 * 1024);
 /// Records may fill an entity up to the value size limit divided by this.
 const INLINE_BYTES_DIVISOR: usize = 8;
 /// The most records until all nodes know spilled ones.
@@ -139,7 +140,13 @@ fn insert(
         IdempotencyRecord { id: id.clone(), at: now, reply: Bytes::copy_from_slice(reply), digest };
     if fits_table(exec, &entity, &record) && (is_full || !suits_header(&entity, &record)) {
         let paging = *exec.context().paging.unwrap_or(&Paging::DEFAULT);
-        entity.idempotency_tables.insert(&mut entity.tables, &record, paging)?;
+        // Inline records would travel with each further write.
+        let inline = std::mem::take(&mut entity.idempotency).into_iter();
+        let (producers, others) = inline.partition(|it| producer::of(&it.id).is_some());
+        entity.idempotency = producers;
+        for record in others.iter().chain([&record]) {
+            entity.idempotency_tables.insert(&mut entity.tables, record, paging)?;
+        }
     } else if is_upgraded && is_full {
         let until = record.expires_at();
         let content = KeyData::Text([&digest.to_le_bytes(), reply].concat().into());
@@ -163,8 +170,8 @@ fn fits_table(exec: &Execution, entity: &StoredEntity, record: &IdempotencyRecor
         && record.id.len() + record.reply.len() + ROW_OVERHEAD_BYTES <= exec.value_bytes_max()
 }
 
-/// Whether a record should stay inline. None follows a table, so an idle entity drops the inline
-/// ones with its last table. A producer's record is replaced instead.
+/// Whether a record should stay inline. Only a producer's record does beside a table, because the
+/// producer's next one replaces it.
 fn suits_header(entity: &StoredEntity, record: &IdempotencyRecord) -> bool {
     let (count_max, bytes_max) = BESIDE_TABLES_MAX;
     let inline = entity.idempotency.iter().filter(|it| producer::of(&it.id).is_none());
