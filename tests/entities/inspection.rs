@@ -117,6 +117,11 @@ fn flow_draws_a_story_across_nodes_and_its_steps_on_request() {
     let story = until(&cluster, "flow --key shop/bank --format mermaid", &arrows);
     assert_eq!(story.matches("sequenceDiagram").count(), 1, "{story}");
     assert_eq!(story.matches("ask Order").count(), 1, "{story}");
+    // An outbox sends this command only if a write is slow.
+    let mut client = cluster.connect("5554");
+    client.ok("AUTH sesame");
+    assert!(client.ask("GETEX shop/front").starts_with("-WRONGTYPE"));
+    until(&cluster, "flow --list --steps", &["GETEX"]);
     let list = until(&cluster, "flow --list", &["handled, 5 messages", "look Total"]);
     assert!(!list.contains("done") && !list.contains("VOTE"), "{list}");
     until(&cluster, "flow --list --steps", &["handled, 5 messages", "VOTE"]);

@@ -32,7 +32,9 @@ impl StepFilter {
         let is_entity = key.split_once('/').is_some_and(|(name, _)| self.prefixes.contains(name));
         // A record names a client's own command in upper case, and a message as it was declared.
         let spec = table::find(command.as_bytes()).filter(|spec| table::label(spec) == command);
-        is_entity && (key.starts_with('@') || spec.is_none_or(|spec| spec.group == "entity"))
+        // An outbox waits for an entity's earlier writes with `GETEX`, which no client can use there.
+        let is_step = command == "GETEX" || spec.is_none_or(|spec| spec.group == "entity");
+        is_entity && (key.starts_with('@') || is_step)
     }
 }
 
