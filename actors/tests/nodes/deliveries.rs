@@ -240,14 +240,14 @@ fn a_running_delivery_ends_with_its_node() -> Result<(), Failure> {
 
 const MAILBOXES: u64 = 12;
 
-/// Most messages go to mailbox 0. Keyed asks go to mailbox 1, and many repeat an earlier key.
-fn next(_client: u32, _count: u64, rng: &mut Rng) -> (Key, Command) {
+/// Most messages go to mailbox 0. Keyed asks go to mailbox 1, with one of `KEYS` keys.
+fn next<const KEYS: u64>(_client: u32, _count: u64, rng: &mut Rng) -> (Key, Command) {
     let name = |rng: &mut Rng| if rng.chance(600) { 0 } else { rng.below(MAILBOXES) }.to_string();
     let from = rng.below(MAILBOXES).to_string();
     let message = match rng.below(100) {
         0..35 => {
             // Long ids soon move into pages.
-            let id = format!("{:0>200}", rng.below(60));
+            let id = format!("{:0>200}", rng.below(KEYS));
             return entity::ask_once::<Mailbox, _>("1", &Do::Count, &id).unwrap();
         }
         35..65 => send(&name(rng), Do::Count),
@@ -273,6 +273,8 @@ fn run_case(seed: u64, totals: &mut Totals) -> Result<(), Failure> {
     let case = Case::draw(seed).replicated(replication).with_tables();
     let mut t = case.config().with::<Mailbox>().start();
     case.disturb(&mut t, |t| {
+        // These cases include the clocks that are hours ahead, by which all keys have expired.
+        let next = if case.collects_tombstones() { next::<{ u64::MAX }> } else { next::<60> };
         let mix = Mix::default().asking(next).think(ms(0)..ms(150));
         t.clients(8).run(mix).operations(200).map(drop)
     })?;
