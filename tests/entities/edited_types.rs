@@ -147,6 +147,24 @@ fn a_message_is_read_by_name_or_refused_with_the_cause() {
     });
 }
 
+cart! { OptionalCart, OptionalPut { pieces: u32, cents: Option<u32> } }
+cart! { WideCart, WidePut { pieces: u64, cents: u32 } }
+
+#[test]
+fn status_names_the_option_or_the_integer_that_a_program_lacks() {
+    let cluster = LocalNodes::configure(&[1], "replicas = 1");
+    let node = open(&cluster).with::<Cart>().join(1).unwrap();
+    let runtime = runtime();
+    let name = "an Option in `secret`";
+    let optional = OptionalPut { pieces: 1, cents: Some(2) };
+    runtime.block_on(node.get::<OptionalCart>(name).ask(optional)).unwrap_err();
+    cluster.until("status", |text| text.contains("its program lacks an Option in `cents`"));
+
+    let wide = WidePut { pieces: u64::MAX, cents: 2 };
+    runtime.block_on(node.get::<WideCart>(name).ask(wide)).unwrap_err();
+    cluster.until("status", |text| text.contains("its program lacks a wider integer in `pieces`"));
+}
+
 #[test]
 fn a_reply_is_read_by_name_or_refused() {
     let cluster = LocalNodes::configure(&[1], "replicas = 1");

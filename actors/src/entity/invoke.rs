@@ -174,7 +174,7 @@ fn message<E: Entity, M: DeserializeOwned>(
         BodyForm::Json => {
             // A message without fields needs no body.
             let body = if handling.body.is_empty() { b"null" } else { handling.body };
-            serde_json::from_slice(body).map_err(|error| wrong(DecodeError::new(error)))
+            encoding::read_json(body).map_err(wrong)
         }
     }
 }

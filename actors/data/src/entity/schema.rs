@@ -39,3 +39,7 @@ pub fn fallback(command: &Command, error: &str) -> Option<Command> {
     }
     Some(Command::Call(TypedCommand::new(&args, call.seed)))
 }
+
+/// A refusal names these as what a type lacks, and so does `/status`.
+pub const LACKED_OPTION: &str = "an Option";
+pub const LACKED_INTEGER: &str = "a wider integer";

@@ -153,8 +153,12 @@ pub enum RefusalCause {
     Failure,
     /// Further tries are futile or dangerous.
     Permanent,
-    /// A stored value has a field or variant that this program lacks. A newer one may have it.
+    /// A value has a field, a variant, an `Option` or an integer range that this program lacks. A
+    /// newer one may have it.
     UnknownName,
+    /// A state, row or message cannot be decoded for another reason. It may be garbage, but another
+    /// program may also read it.
+    Undecodable,
     /// The message needs a data format that some node lacks. A stored message waits for it.
     Upgrade,
 }

@@ -1,34 +1,97 @@
-//! The error of decoding a state or a message.
+//! The error of decoding a state, a row or a message.
+//!
+//! Its cause follows from the constructor that serde has called, and never from a text.
 
-use serde::de;
-use simpledynamo_data::entity::RefusalCause;
+use serde::de::{self, Unexpected, value::Error as SerdeError};
+use simpledynamo_data::entity::{
+    RefusalCause,
+    schema::{LACKED_INTEGER, LACKED_OPTION},
+};
 use std::fmt;
 
 #[derive(Debug)]
 pub(in crate::entity) struct DecodeError {
     pub(in crate::entity) text: String,
-    /// Whether the value has a field or a variant that the type lacks.
-    pub(in crate::entity) is_unknown_name: bool,
+    pub(in crate::entity) fault: Fault,
     /// Whether a read by position is known to give a wrong value.
     pub(in crate::entity) would_misread: bool,
 }
 
+/// The kind of an error. Each carrier decides which kinds become [`Fault::NeedsOtherProgram`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(in crate::entity) enum Fault {
+    /// A compatible edit of the type explains the value. `/status` quotes the text's first name in
+    /// backticks, so no user's data may precede that.
+    NeedsOtherProgram,
+    MissingField(&'static str),
+    /// The type wants a plain value, and gets an `Option`.
+    Option,
+    /// The type wants a plain value, and gets a unit, which is also MessagePack's `None`.
+    Null,
+    IntegerTooWide,
+    #[default]
+    Other,
+}
+
 impl DecodeError {
     pub(in crate::entity) fn new(text: impl fmt::Display) -> DecodeError {
-        DecodeError { text: text.to_string(), is_unknown_name: false, would_misread: false }
+        DecodeError { text: text.to_string(), fault: Fault::Other, would_misread: false }
+    }
+
+    pub(in crate::entity) fn needs_other_program(text: impl fmt::Display) -> DecodeError {
+        DecodeError { fault: Fault::NeedsOtherProgram, ..DecodeError::new(text) }
     }
 
     pub(in crate::entity) fn cause(&self) -> RefusalCause {
-        if self.is_unknown_name { RefusalCause::UnknownName } else { RefusalCause::Failure }
+        match self.fault {
+            Fault::NeedsOtherProgram => RefusalCause::UnknownName,
+            _ => RefusalCause::Undecodable,
+        }
     }
 
     pub(super) fn unknown(what: &str, name: &str) -> DecodeError {
-        DecodeError {
-            text: format!("the type lacks the stored {what} `{name}`"),
-            is_unknown_name: true,
-            would_misread: false,
+        DecodeError::needs_other_program(format_args!("the type lacks the stored {what} `{name}`"))
+    }
+
+    pub(super) fn too_wide(wanted: &dyn de::Expected) -> DecodeError {
+        let text = format!("invalid value: an integer of 128 bits, expected {wanted}");
+        DecodeError { text, fault: Fault::IntegerTooWide, would_misread: true }
+    }
+
+    /// Classifies an error in a value with a schema. `field` is empty outside of any field.
+    pub(super) fn in_postcard(self, field: &str) -> DecodeError {
+        match self.fault {
+            Fault::NeedsOtherProgram => self,
+            Fault::Option => self.lacking(LACKED_OPTION, field),
+            Fault::IntegerTooWide => self.lacking(LACKED_INTEGER, field),
+            _ if field.is_empty() => self,
+            _ => DecodeError { text: format!("in `{field}`: {self}"), fault: Fault::Other, ..self },
         }
     }
+
+    /// The same for MessagePack.
+    pub(super) fn in_message_pack(self, field: &str) -> DecodeError {
+        match self.fault {
+            Fault::Option | Fault::Null => self.lacking(LACKED_OPTION, field),
+            // `skip_serializing_if` leaves out a `None`.
+            Fault::MissingField(missing) => self.lacking(LACKED_OPTION, missing),
+            Fault::IntegerTooWide => self.lacking(LACKED_INTEGER, field),
+            Fault::NeedsOtherProgram | Fault::Other => self,
+        }
+    }
+
+    fn lacking(self, lacked: &str, field: &str) -> DecodeError {
+        let text = match field {
+            "" => format!("the type lacks {lacked}: {self}"),
+            _ => format!("the type lacks {lacked} in `{field}`: {self}"),
+        };
+        DecodeError { text, fault: Fault::NeedsOtherProgram, ..self }
+    }
+}
+
+/// Whether serde's own visitor of a number expects `wanted`. Its only description is the type's name.
+fn is_primitive(wanted: &str, classes: &[char]) -> bool {
+    wanted.strip_prefix(classes).is_some_and(|bits| bits == "size" || bits.parse::<u8>().is_ok())
 }
 
 impl de::Error for DecodeError {
@@ -36,37 +99,45 @@ impl de::Error for DecodeError {
         DecodeError::new(text)
     }
 
-    fn unknown_field(name: &str, _: &[&str]) -> DecodeError {
-        DecodeError::unknown("field", name)
+    fn unknown_field(name: &str, known: &'static [&'static str]) -> DecodeError {
+        DecodeError::needs_other_program(SerdeError::unknown_field(name, known))
     }
 
-    fn unknown_variant(name: &str, _: &[&str]) -> DecodeError {
-        DecodeError::unknown("variant", name)
+    fn unknown_variant(name: &str, known: &'static [&'static str]) -> DecodeError {
+        DecodeError::needs_other_program(SerdeError::unknown_variant(name, known))
     }
 
-    fn invalid_type(stored: de::Unexpected<'_>, wanted: &dyn de::Expected) -> DecodeError {
+    fn invalid_type(stored: Unexpected<'_>, wanted: &dyn de::Expected) -> DecodeError {
         let wanted = wanted.to_string();
         // By position, a string's length would become the number, and the reverse.
         let would_misread = match stored {
-            de::Unexpected::Str(_) => {
-                wanted.strip_prefix(['i', 'u', 'f']).is_some_and(|bits| bits.parse::<u8>().is_ok())
-            }
-            de::Unexpected::Signed(_) | de::Unexpected::Unsigned(_) => wanted == "a string",
+            Unexpected::Str(_) => is_primitive(&wanted, &['i', 'u', 'f']),
+            Unexpected::Signed(_) | Unexpected::Unsigned(_) => wanted == "a string",
             _ => false,
         };
+        let fault = match stored {
+            Unexpected::Option => Fault::Option,
+            Unexpected::Unit => Fault::Null,
+            _ => Fault::Other,
+        };
         let text = format!("invalid type: {stored}, expected {wanted}");
-        DecodeError { would_misread, ..DecodeError::new(text) }
+        DecodeError { text, fault, would_misread }
     }
 
-    fn invalid_value(stored: de::Unexpected<'_>, wanted: &dyn de::Expected) -> DecodeError {
+    fn invalid_value(stored: Unexpected<'_>, wanted: &dyn de::Expected) -> DecodeError {
+        let wanted = wanted.to_string();
+        let is_too_wide = matches!(stored, Unexpected::Signed(..=-1 | 1..) | Unexpected::Unsigned(1..))
+            && is_primitive(wanted.trim_start_matches("a nonzero "), &['i', 'u']);
         DecodeError {
+            text: format!("invalid value: {stored}, expected {wanted}"),
+            fault: if is_too_wide { Fault::IntegerTooWide } else { Fault::Other },
             would_misread: true,
-            ..DecodeError::new(format!("invalid value: {stored}, expected {wanted}"))
         }
     }
 
-    fn missing_field(name: &str) -> DecodeError {
-        DecodeError::new(format!("the field `{name}` is not stored, and has no #[serde(default)]"))
+    fn missing_field(name: &'static str) -> DecodeError {
+        let fault = Fault::MissingField(name);
+        DecodeError { fault, ..DecodeError::new(SerdeError::missing_field(name)) }
     }
 }
 

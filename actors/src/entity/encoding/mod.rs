@@ -10,6 +10,7 @@
 //! Writing takes three passes over a value: a trace, the encoding, and a check that it can be read.
 //! All other checks have [cached verdicts](verdicts).
 
+mod adapter;
 mod defaults;
 mod error;
 mod json;
@@ -22,6 +23,7 @@ mod tests;
 mod tracer;
 mod verdicts;
 
+pub(super) use adapter::read_json;
 pub use defaults::{DecodeWithout, decode_without};
 pub(super) use error::DecodeError;
 pub use json::to_json;
@@ -71,7 +73,7 @@ pub(super) fn decode_exactly<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Dec
 }
 
 thread_local! {
-    /// The cause of the failure of [`decode_nested`]. postcard's error has no text.
+    /// The cause of the failure of [`decode_nested`]. The outer error keeps at most its text.
     static NESTED_ERROR: Cell<Option<DecodeError>> = const { Cell::new(None) };
 }
 
@@ -86,9 +88,7 @@ pub(super) fn decode_nested<T: DeserializeOwned, E: serde::de::Error>(
 pub(super) fn decode_nested_json<T: DeserializeOwned, E: serde::de::Error>(
     json: &[u8],
 ) -> Result<T, E> {
-    serde_json::from_slice(json).map_err(DecodeError::new).map_err(|why| {
-        nested_error(DecodeError { is_unknown_name: why.text.starts_with("unknown "), ..why })
-    })
+    read_json(json).map_err(nested_error)
 }
 
 fn nested_error<E: serde::de::Error>(why: DecodeError) -> E {
@@ -111,10 +111,12 @@ fn take<T: DeserializeOwned>(bytes: &[u8], stack: StackLimit) -> Result<(T, bool
         return take_without_schema(bytes, stack);
     };
     let Some(named) = value.strip_prefix(MARKER) else {
-        return Ok((reader::read(value, schema, None, stack)?, true));
+        NESTED_ERROR.take();
+        let value = reader::read(value, schema, None, stack);
+        return Ok((value.map_err(|why| NESTED_ERROR.take().unwrap_or(why))?, true));
     };
-    match read_named(named)? {
-        (_, Some(field)) => Err(DecodeError::unknown("field", &field)),
+    match adapter::read_message_pack(named)? {
+        (_, Some(field)) => Err(DecodeError::unknown("field", field)),
         (value, None) => Ok((value, true)),
     }
 }
@@ -125,24 +127,13 @@ fn take_without_schema<T: DeserializeOwned>(
 ) -> Result<(T, bool), DecodeError> {
     NESTED_ERROR.take();
     if let Some(named) = bytes.strip_prefix(MARKER) {
-        return read_named(named).map(|(value, _)| (value, true));
+        return adapter::read_message_pack(named).map(|(value, _)| (value, true));
     }
     let mut input = postcard::Deserializer::from_flavor(LimitedInput(Slice::new(bytes), stack));
     let value = T::deserialize(&mut input);
     value
         .and_then(|value| Ok((value, input.finalize()?.is_empty())))
         .map_err(|why| NESTED_ERROR.take().unwrap_or_else(|| DecodeError::new(why)))
-}
-
-/// Reads MessagePack. Also returns a field that the type has ignored.
-fn read_named<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, Option<String>), DecodeError> {
-    let mut input = rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
-    let mut ignored = None;
-    let value = serde_ignored::deserialize(&mut input, |path| ignored = Some(path.to_string()));
-    let value = value
-        .map_err(DecodeError::new)
-        .map_err(|why| DecodeError { is_unknown_name: why.text.starts_with("unknown "), ..why });
-    Ok((value?, ignored))
 }
 
 /// Encodes a value in postcard with its schema, if both can be read back. Most values can.

@@ -5,6 +5,7 @@
 
 use super::{
     DecodeError, StackLimit,
+    error::Fault,
     schema::{Field, Kind, Schema, Shape},
 };
 use serde::{
@@ -37,7 +38,7 @@ pub(super) fn read<T: DeserializeOwned>(
 ) -> Decoded<T> {
     let schema = Schema::parse(schema).ok_or_else(malformed)?;
     let mut input = Input { omitted, stack, ..Input::new(value, &schema) };
-    let value = T::deserialize(input.reader()?)?;
+    let value = T::deserialize(input.reader()?).map_err(|why| why.in_postcard(""))?;
     if input.rest.is_empty() { Ok(value) } else { Err(malformed()) }
 }
 
@@ -135,10 +136,8 @@ impl<'a, 'de> Reader<'a, 'de> {
     fn read_part<S: DeserializeSeed<'de>>(&mut self, index: usize, seed: S) -> Decoded<S::Value> {
         let part = self.part(index)?;
         let name = part.name;
-        seed.deserialize(part).map_err(|why| match name.is_empty() || why.is_unknown_name {
-            true => why,
-            false => DecodeError { text: format!("in `{name}`: {why}"), ..why },
-        })
+        seed.deserialize(part)
+            .map_err(|why| if name.is_empty() { why } else { why.in_postcard(name) })
     }
 
     /// Lets `visit` read the elements, entries or fields. It must read all of them.
@@ -159,8 +158,52 @@ impl<'a, 'de> Reader<'a, 'de> {
     #[cold]
     fn mismatch(&self, wanted: &str) -> DecodeError {
         let stored = format!("{:?}", self.shape.kind).to_lowercase();
-        DecodeError::new(format!("the stored {stored} cannot become {wanted}"))
+        let fault = if self.shape.kind == Kind::Option { Fault::Option } else { Fault::Other };
+        DecodeError {
+            fault,
+            ..DecodeError::new(format!("the stored {stored} cannot become {wanted}"))
+        }
     }
+
+    /// Reads an integer of up to 64 bits. serde's visitors for these take no wider type.
+    fn narrow_integer<V: Visitor<'de>>(mut self, visitor: V) -> Decoded<V::Value> {
+        let number: Option<i128> = match self.shape.kind {
+            Kind::U128 => self.take::<u128>()?.try_into().ok(),
+            Kind::I128 => Some(self.take()?),
+            _ => return self.deserialize_any(visitor),
+        };
+        match number.map(|number| (u64::try_from(number), i64::try_from(number))) {
+            Some((Ok(number), _)) => visitor.visit_u64(number),
+            Some((_, Ok(number))) => visitor.visit_i64(number),
+            _ => Err(DecodeError::too_wide(&visitor)),
+        }
+    }
+}
+
+/// Completes the error of a struct whose `stored` fields are not the type's `fields`.
+#[cold]
+fn struct_error(why: DecodeError, stored: &Shape<'_>, fields: &[&str]) -> DecodeError {
+    let has_moved = (stored.parts.iter())
+        .any(|it| fields.contains(&it.name) && fields.get(it.index) != Some(&it.name));
+    let would_misread = why.would_misread || has_moved;
+    let why = match (why.fault, stored.parts.iter().find(|it| !fields.contains(&it.name))) {
+        // The dropped field may be the missing one under a new name.
+        (Fault::MissingField(_), Some(dropped)) => DecodeError::unknown("field", dropped.name),
+        (Fault::MissingField(name), None) => DecodeError::new(format!(
+            "the field `{name}` is not stored, and has no #[serde(default)]"
+        )),
+        _ => why,
+    };
+    DecodeError { would_misread, ..why }
+}
+
+macro_rules! narrow_integers {
+    ($($method:ident),+) => {
+        $(#[inline]
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Decoded<V::Value> {
+            self.narrow_integer(visitor)
+        })+
+    };
 }
 
 impl<'de> Deserializer<'de> for Reader<'_, 'de> {
@@ -215,17 +258,12 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
                 self.visit_parts(|parts| visitor.visit_seq(parts))
             }
             Kind::Struct | Kind::Unit => {
-                let mut stored = self.shape.parts.iter();
+                let stored = self.shape;
                 let value = self.visit_parts(|parts| {
                     parts.known = Some(fields);
                     visitor.visit_map(parts)
                 });
-                value.map_err(|why| {
-                    let has_moved = stored.any(|it| {
-                        fields.contains(&it.name) && fields.get(it.index) != Some(&it.name)
-                    });
-                    DecodeError { would_misread: why.would_misread || has_moved, ..why }
-                })
+                value.map_err(|why| struct_error(why, stored, fields))
             }
             _ => Err(self.mismatch("a struct")),
         }
@@ -287,9 +325,13 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
         false
     }
 
+    narrow_integers! {
+        deserialize_u8, deserialize_u16, deserialize_u32, deserialize_u64, deserialize_i8,
+        deserialize_i16, deserialize_i32, deserialize_i64
+    }
+
     forward_to_deserialize_any! {
-        bool u8 u16 u32 u64 u128 i8 i16 i32 i64 i128 char str string bytes byte_buf seq tuple
-        tuple_struct map enum identifier
+        bool u128 i128 char str string bytes byte_buf seq tuple tuple_struct map enum identifier
     }
 }
 

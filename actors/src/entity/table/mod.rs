@@ -127,7 +127,7 @@ impl<K: TableKey, V: Serialize + DeserializeOwned> Table<K, V> {
                 let text = format!(
                     "a row of the table {name} has version {stored}, and this program {version}: start the newer program"
                 );
-                Err(DecodeError { is_unknown_name: true, ..DecodeError::new(text) })
+                Err(DecodeError::needs_other_program(text))
             }
             (stored, value) if stored < version => from_older(stored, value).ok_or_else(|| {
                 DecodeError::new(failure(&format_args!("version {stored} has no migration")))

@@ -165,14 +165,22 @@ pub(super) fn handle(
     Ok(Ok((Some(next), reply)))
 }
 
-/// The field or variant that a refusal quotes. `/status` needs no permission to read keys, so the
-/// entity's name is left out, and so is the field's path, which can have the keys of a map.
+/// The part of a type that a refusal names as lacking. `/status` needs no permission to read keys,
+/// so the entity's name and all that follows the first quoted name are left out.
 fn unknown_name(refusal: &HandlerRefusal, entity_name: &str) -> String {
-    let Some(path) = refusal.text.split('`').nth(entity_name.matches('`').count() + 1) else {
-        return "a newer version of a row".to_owned();
-    };
-    let name = path.rsplit('.').next().unwrap_or_default();
-    format!("the field or variant `{name:.NAME_CHARS_MAX$}`")
+    use crate::entity::schema::{LACKED_INTEGER, LACKED_OPTION};
+    let after_name = refusal.text.split_once('/').and_then(|it| it.1.strip_prefix(entity_name));
+    let mut parts = after_name.unwrap_or_default().split('`');
+    let before = parts.next().unwrap_or_default();
+    let lacked = [LACKED_OPTION, LACKED_INTEGER].into_iter().find(|it| before.contains(it));
+    match (lacked, parts.next()) {
+        (Some(lacked), Some(name)) if before.ends_with(&format!("{lacked} in ")) => {
+            format!("{lacked} in `{name:.NAME_CHARS_MAX$}`")
+        }
+        (Some(lacked), _) => lacked.to_owned(),
+        (None, Some(name)) => format!("the field or variant `{name:.NAME_CHARS_MAX$}`"),
+        (None, None) => "a newer version of a row".to_owned(),
+    }
 }
 
 /// Builds the message that brings an ask's result back. The body is that of `Answer`, in postcard.

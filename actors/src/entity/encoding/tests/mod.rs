@@ -50,6 +50,18 @@ fn ordinary_serde_attributes_work() {
     assert!(round_trip(serde_json::json!({ "a": [1, null, 2.5] })));
 }
 
+#[test]
+fn a_map_has_keys_of_any_type_beside_a_skipped_field() {
+    #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    struct Point {
+        x: u8,
+    }
+    let sparse = || Sparse { first: Vec::new(), second: 1, third: Vec::new() };
+    assert!(round_trip((sparse(), BTreeMap::from([((3_u8, 4_u8), true)]))));
+    assert!(round_trip((sparse(), BTreeMap::from([(Point { x: 1 }, vec![Tagged::New])]))));
+    assert!(round_trip((sparse(), BTreeMap::from([(Some(vec![1_u8]), ()), (None, ())]))));
+}
+
 /// postcard would decode these bytes without an error, as another value.
 #[test]
 fn a_skipped_field_never_shifts_the_others() {
@@ -91,6 +103,8 @@ fn stored<T: Serialize + DeserializeOwned>(value: &T) -> Vec<u8> {
 macro_rules! types {
     ($($item:item)+) => { $(#[derive(Debug, PartialEq, Serialize, Deserialize)] $item)+ };
 }
+
+mod causes;
 
 types! {
     enum OldRole { Guest, Banned }

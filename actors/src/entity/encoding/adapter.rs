@@ -1,0 +1,334 @@
+//! Deserializer adapter: reads MessagePack or JSON, and gives the type [`DecodeError`]'s constructors.
+//!
+//! The errors of these formats are only texts, in which serde's faults and a program's own errors
+//! look alike.
+
+use super::error::{DecodeError, Fault};
+use serde::de::{
+    DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess,
+    VariantAccess, Visitor,
+};
+use std::{cell::Cell, fmt};
+
+type Decoded<T> = Result<T, DecodeError>;
+
+/// Decodes MessagePack. Also returns the first field that the type has ignored.
+pub(super) fn read_message_pack<T: DeserializeOwned>(bytes: &[u8]) -> Decoded<(T, Option<&str>)> {
+    let mut input = rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
+    let notes = Notes { is_message_pack: true, ..Notes::default() };
+    let value = T::deserialize(Place { notes: &notes, field: "" }.adapt(&mut input));
+    match (value, notes.ignored.get()) {
+        (Ok(value), ignored) => Ok((value, ignored)),
+        // The ignored field may be the missing one under a new name.
+        (Err(_), Some(field)) => Err(DecodeError::unknown("field", field)),
+        (Err(why), None) => Err(why.in_message_pack("")),
+    }
+}
+
+/// Decodes JSON. Any client can write it, so only an unknown name suggests another program.
+pub(in crate::entity) fn read_json<T: DeserializeOwned>(json: &[u8]) -> Decoded<T> {
+    let mut input = serde_json::Deserializer::from_slice(json);
+    let notes = Notes::default();
+    let value = T::deserialize(Place { notes: &notes, field: "" }.adapt(&mut input));
+    let value = value.map_err(|why| match why.fault {
+        Fault::NeedsOtherProgram => why,
+        _ => DecodeError::new(why),
+    })?;
+    input.end().map_err(DecodeError::new)?;
+    Ok(value)
+}
+
+#[derive(Default)]
+struct Notes<'de> {
+    is_message_pack: bool,
+    /// The fault of the error that is passing through the format.
+    fault: Cell<Fault>,
+    last_string: Cell<&'de str>,
+    ignored: Cell<Option<&'de str>>,
+}
+
+#[derive(Clone, Copy)]
+struct Place<'a, 'de> {
+    notes: &'a Notes<'de>,
+    /// The innermost field of a struct. It is never a map's key, which is a user's data.
+    field: &'de str,
+}
+
+impl<'a, 'de> Place<'a, 'de> {
+    fn adapt<T>(self, inner: T) -> Adapter<'a, 'de, T> {
+        self.wanting(Wanted::Other, inner)
+    }
+
+    fn wanting<T>(self, wanted: Wanted, inner: T) -> Adapter<'a, 'de, T> {
+        let wanted = if self.notes.is_message_pack { wanted } else { Wanted::Other };
+        Adapter { inner, place: self, wanted }
+    }
+
+    #[cold]
+    fn format_error<E: Error>(self, why: &DecodeError) -> E {
+        self.notes.fault.set(why.fault);
+        E::custom(why)
+    }
+
+    #[cold]
+    fn typed_error(self, why: &dyn fmt::Display) -> DecodeError {
+        DecodeError { fault: self.notes.fault.take(), ..DecodeError::new(why) }
+    }
+}
+
+/// The kind of value that the type has asked MessagePack for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Wanted {
+    Struct,
+    Unit,
+    /// An integer of up to 64 bits.
+    Integer,
+    Other,
+}
+
+/// Wraps a format's deserializer and accessors, and a type's visitors and seeds.
+struct Adapter<'a, 'de, T> {
+    inner: T,
+    place: Place<'a, 'de>,
+    wanted: Wanted,
+}
+
+macro_rules! forward_requests {
+    ($wanted:ident: $($method:ident($($name:ident: $type:ty),*)),+) => {
+        $(fn $method<V: Visitor<'de>>(self, $($name: $type,)* visitor: V) -> Decoded<V::Value> {
+            let visitor = self.place.wanting(Wanted::$wanted, visitor);
+            self.inner.$method($($name,)* visitor).map_err(|why| self.place.typed_error(&why))
+        })+
+    };
+}
+
+/// MessagePack stores an integer of 128 bits as bytes, which only `deserialize_any` passes on.
+macro_rules! narrow_integers {
+    ($($method:ident),+) => {
+        $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Decoded<V::Value> {
+            let visitor = self.place.wanting(Wanted::Integer, visitor);
+            let value = if self.place.notes.is_message_pack {
+                self.inner.deserialize_any(visitor)
+            } else {
+                self.inner.$method(visitor)
+            };
+            value.map_err(|why| self.place.typed_error(&why))
+        })+
+    };
+}
+
+/// MessagePack's decoder fails at a null here without asking the visitor.
+macro_rules! wide_integers {
+    ($($method:ident($integer:ty) => $visit:ident),+) => {
+        $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Decoded<V::Value> {
+            if !self.place.notes.is_message_pack {
+                let value = self.inner.$method(self.place.adapt(visitor));
+                return value.map_err(|why| self.place.typed_error(&why));
+            }
+            let number = <Option<$integer> as serde::Deserialize>::deserialize(self.inner);
+            match number.map_err(DecodeError::new)? {
+                Some(number) => visitor.$visit(number),
+                None => visitor.visit_unit(),
+            }
+        })+
+    };
+}
+
+impl<'de, D: Deserializer<'de>> Deserializer<'de> for Adapter<'_, 'de, D> {
+    type Error = DecodeError;
+
+    forward_requests! {
+        Other: deserialize_any(), deserialize_bool(), deserialize_f32(), deserialize_f64(),
+        deserialize_char(), deserialize_str(), deserialize_string(), deserialize_bytes(),
+        deserialize_byte_buf(), deserialize_option(), deserialize_seq(), deserialize_map(),
+        deserialize_identifier(), deserialize_tuple(length: usize),
+        deserialize_newtype_struct(name: &'static str),
+        deserialize_tuple_struct(name: &'static str, length: usize),
+        deserialize_enum(name: &'static str, variants: &'static [&'static str])
+    }
+    forward_requests!(Unit: deserialize_unit(), deserialize_unit_struct(name: &'static str));
+    forward_requests! {
+        Struct: deserialize_struct(name: &'static str, fields: &'static [&'static str])
+    }
+    narrow_integers! {
+        deserialize_u8, deserialize_u16, deserialize_u32, deserialize_u64, deserialize_i8,
+        deserialize_i16, deserialize_i32, deserialize_i64
+    }
+    wide_integers!(deserialize_u128(u128) => visit_u128, deserialize_i128(i128) => visit_i128);
+
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Decoded<V::Value> {
+        let Place { notes, field } = self.place;
+        notes.ignored.set(notes.ignored.get().or(Some(field)));
+        self.inner.deserialize_ignored_any(visitor).map_err(DecodeError::new)
+    }
+
+    fn is_human_readable(&self) -> bool {
+        self.inner.is_human_readable()
+    }
+}
+
+macro_rules! forward_leaves {
+    ($($method:ident($($name:ident: $type:ty)?)),+) => {
+        $(fn $method<E: Error>(self $(, $name: $type)?) -> Result<V::Value, E> {
+            self.inner.$method($($name)?).map_err(|why| self.place.format_error(&why))
+        })+
+    };
+}
+
+macro_rules! forward_contents {
+    ($($method:ident($access:ident)),+) => {
+        $(fn $method<A: $access<'de>>(self, contents: A) -> Result<V::Value, A::Error> {
+            let value = self.inner.$method(self.place.adapt(contents));
+            value.map_err(|why| self.place.format_error(&why))
+        })+
+    };
+}
+
+impl<'de, V: Visitor<'de>> Visitor<'de> for Adapter<'_, 'de, V> {
+    type Value = V::Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.inner.expecting(f)
+    }
+
+    forward_leaves! {
+        visit_bool(flag: bool), visit_char(letter: char), visit_none(), visit_unit(),
+        visit_u8(number: u8), visit_u16(number: u16), visit_u32(number: u32),
+        visit_u64(number: u64), visit_u128(number: u128), visit_i8(number: i8),
+        visit_i16(number: i16), visit_i32(number: i32), visit_i64(number: i64),
+        visit_i128(number: i128), visit_f32(number: f32), visit_f64(number: f64),
+        visit_str(text: &str), visit_string(text: String), visit_bytes(bytes: &[u8]),
+        visit_byte_buf(bytes: Vec<u8>)
+    }
+    forward_contents! {
+        visit_some(Deserializer), visit_newtype_struct(Deserializer), visit_enum(EnumAccess)
+    }
+
+    fn visit_borrowed_str<E: Error>(self, text: &'de str) -> Result<V::Value, E> {
+        self.place.notes.last_string.set(text);
+        self.inner.visit_borrowed_str(text).map_err(|why| self.place.format_error(&why))
+    }
+
+    fn visit_borrowed_bytes<E: Error>(self, bytes: &'de [u8]) -> Result<V::Value, E> {
+        let value = match <[u8; 16]>::try_from(bytes) {
+            // The bytes do not tell whether the number is signed.
+            Ok(wide) if self.wanted == Wanted::Integer => u64::try_from(u128::from_be_bytes(wide))
+                .map_err(|_| DecodeError::too_wide(&self.inner))
+                .and_then(|number| self.inner.visit_u64(number)),
+            _ => self.inner.visit_borrowed_bytes(bytes),
+        };
+        value.map_err(|why| self.place.format_error(&why))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, elements: A) -> Result<V::Value, A::Error> {
+        let length = elements.size_hint().unwrap_or(0);
+        let mut elements = self.place.adapt(elements);
+        let value = self.inner.visit_seq(&mut elements);
+        let value = value.and_then(|value| match elements.inner.size_hint() {
+            None | Some(0) => Ok(value),
+            Some(left) => Err(DecodeError::unknown("element", &(length - left).to_string())),
+        });
+        value.map_err(|why| self.place.format_error(&why))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, entries: A) -> Result<V::Value, A::Error> {
+        let mut entries = self.place.wanting(self.wanted, entries);
+        let value = match self.wanted {
+            Wanted::Unit => entries.next_key::<&str>().and_then(|field| match field {
+                Some(field) => Err(DecodeError::unknown("field", field)),
+                None => self.inner.visit_unit(),
+            }),
+            _ => self.inner.visit_map(entries),
+        };
+        value.map_err(|why| self.place.format_error(&why))
+    }
+}
+
+impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Adapter<'_, 'de, S> {
+    type Value = S::Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, input: D) -> Result<S::Value, D::Error> {
+        let value = self.inner.deserialize(self.place.adapt(input));
+        value.map_err(|why| self.place.format_error(&why))
+    }
+}
+
+impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Adapter<'_, 'de, A> {
+    type Error = DecodeError;
+
+    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Decoded<Option<S::Value>> {
+        let element = self.inner.next_element_seed(self.place.adapt(seed));
+        element.map_err(|why| self.place.typed_error(&why))
+    }
+
+    fn size_hint(&self) -> Option<usize> {
+        self.inner.size_hint()
+    }
+}
+
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for Adapter<'_, 'de, A> {
+    type Error = DecodeError;
+
+    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Decoded<Option<S::Value>> {
+        self.place.notes.last_string.take();
+        let key = self.inner.next_key_seed(self.place.adapt(seed));
+        if self.wanted == Wanted::Struct {
+            self.place.field = self.place.notes.last_string.get();
+        }
+        key.map_err(|why| self.place.typed_error(&why))
+    }
+
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Decoded<S::Value> {
+        self.inner.next_value_seed(self.place.adapt(seed)).map_err(|why| {
+            let why = self.place.typed_error(&why);
+            if self.wanted == Wanted::Struct { why.in_message_pack(self.place.field) } else { why }
+        })
+    }
+
+    fn size_hint(&self) -> Option<usize> {
+        self.inner.size_hint()
+    }
+}
+
+impl<'a, 'de, A: EnumAccess<'de>> EnumAccess<'de> for Adapter<'a, 'de, A> {
+    type Error = DecodeError;
+    type Variant = Adapter<'a, 'de, A::Variant>;
+
+    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Decoded<(S::Value, Self::Variant)> {
+        match self.inner.variant_seed(self.place.adapt(seed)) {
+            Ok((name, variant)) => Ok((name, self.place.adapt(variant))),
+            Err(why) => Err(self.place.typed_error(&why)),
+        }
+    }
+}
+
+impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Adapter<'_, 'de, A> {
+    type Error = DecodeError;
+
+    fn unit_variant(self) -> Decoded<()> {
+        let notes = self.place.notes;
+        self.inner.unit_variant().map_err(|why| match notes.is_message_pack {
+            true => DecodeError::unknown("fields of the variant", notes.last_string.get()),
+            false => DecodeError::new(why),
+        })
+    }
+
+    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Decoded<S::Value> {
+        let value = self.inner.newtype_variant_seed(self.place.adapt(seed));
+        value.map_err(|why| self.place.typed_error(&why))
+    }
+
+    fn tuple_variant<V: Visitor<'de>>(self, length: usize, visitor: V) -> Decoded<V::Value> {
+        let value = self.inner.tuple_variant(length, self.place.adapt(visitor));
+        value.map_err(|why| self.place.typed_error(&why))
+    }
+
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Decoded<V::Value> {
+        let value = self.inner.struct_variant(fields, self.place.wanting(Wanted::Struct, visitor));
+        value.map_err(|why| self.place.typed_error(&why))
+    }
+}
