@@ -15,10 +15,7 @@ use crate::{
     replica::ReplicaHandle,
     storage::{Identity, fatal::Fatal},
 };
-use simpledynamo_protocol::message::{
-    MessageKind, RemoteCall, RemoteReply,
-    deliveries::{Deliver, Delivered},
-};
+use simpledynamo_protocol::message::{MessageKind, RemoteCall, RemoteReply};
 use simpledynamo_protocol::{
     message::{Actor, Envelope, Message, News, Topic},
     node::{founding::FoundingClaim, incarnation::PeerRecollection},
@@ -145,7 +142,7 @@ impl Inbound for Dispatcher {
                 self.remote.receive(from, message, cause);
             }
             // The sender repeats its request if the channel is full.
-            Actor::Client if matches!(message.tag(), Deliver::TAG | Delivered::TAG) => {
+            Actor::Client if message.is_for_outbox() => {
                 drop(self.outbox.try_send(FromNode { from, message, cause, epoch }));
             }
             Actor::Client => self.for_clients(from, message),

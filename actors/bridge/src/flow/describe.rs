@@ -129,8 +129,8 @@ impl Draft<'_> {
                 if let Some((target, error)) = message.remote_summary() {
                     self.key(&target);
                     self.reason(error.map_or("", |error| error.summary()));
-                } else if let Some(sender) = message.delivery_sender() {
-                    self.key(&sender);
+                } else if let Some(key) = message.outbox_key() {
+                    self.key(&key);
                 }
             }
         }

@@ -207,6 +207,25 @@ fn ring_examples(rpc: RpcId) -> Vec<Message> {
             progress: Some(deliveries::DeliveryProgress::UnknownMessage),
         }
         .into(),
+        delegations::Delegate {
+            key: "a/x".into(),
+            rpc,
+            command: Some((
+                delegations::Ticket { incarnation: 7, number: 8 },
+                delegations::EntityCommand {
+                    keys: vec!["a/x".into()],
+                    command: Command::Get,
+                    is_suspect: true,
+                },
+            )),
+        }
+        .into(),
+        delegations::Delegated {
+            key: "a/x".into(),
+            rpc,
+            result: delegations::DelegationResult::NotApplied("BUSY".to_owned()),
+        }
+        .into(),
     ]
 }
 
@@ -386,6 +405,8 @@ const GOLDEN: &[(u16, &str, &str)] = &[
     (88, "Holding", "0d0000005800e23342a506b22b02ac0202"),
     (89, "Deliver", "1500000059001c3dcf9c0e03612f78020aac020103622f7901"),
     (90, "Delivered", "110000005a0080c1cf540a03612f78020aac020103"),
+    (91, "Delegate", "190000005b0008e660071203612f78020aac020107080103612f780001"),
+    (92, "Delegated", "150000005c00ddfb06640e03612f78020aac02030442555359"),
 ];
 
 /// Returns example traces, each with its hex frame around the empty message [`Missed`].

@@ -67,6 +67,8 @@ pub mod callers {
     pub const REMOTE: u64 = 12;
     /// The caller id of forwarded deliveries.
     pub const OUTBOX: u64 = 13;
+    /// The caller id of delegated commands.
+    pub const DELEGATION: u64 = 14;
     /// The caller id of a node's first coordinator. Further coordinators take the following ids.
     pub const FIRST_COORDINATOR: u64 = 16;
 
@@ -85,7 +87,7 @@ pub mod callers {
             PAGES => Actor::Pages,
             RING => Actor::Ring,
             MOVER => Actor::Mover,
-            REMOTE | OUTBOX => Actor::Client,
+            REMOTE | OUTBOX | DELEGATION => Actor::Client,
             _ => Actor::Coordinator,
         }
     }

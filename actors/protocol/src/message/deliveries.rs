@@ -1,6 +1,10 @@
 //! Messages that forward the delivery of an entity's outbox to a replica of its receiver.
 
-use super::{Message, MessageKind, RpcId, extension};
+use super::{
+    Message, MessageKind, RpcId,
+    delegations::{Delegate, Delegated},
+    extension,
+};
 use crate::record::Key;
 use serde::{Deserialize, Serialize};
 
@@ -47,12 +51,18 @@ impl DeliveryProgress {
 }
 
 impl Message {
-    /// The sending entity of a [`Deliver`] or a [`Delivered`].
+    /// Whether the message is a [`Deliver`], a [`Delegate`] or a response to one.
     #[doc(hidden)]
     #[must_use]
-    pub fn delivery_sender(&self) -> Option<Key> {
-        let is_delivery = matches!(self.tag(), Deliver::TAG | Delivered::TAG);
-        let payload = is_delivery.then(|| extension::payload(self))?;
-        postcard::take_from_bytes(payload).ok().map(|(sender, _)| sender)
+    pub fn is_for_outbox(&self) -> bool {
+        matches!(self.tag(), Deliver::TAG | Delivered::TAG | Delegate::TAG | Delegated::TAG)
+    }
+
+    /// The entity of a message [for the outbox](Message::is_for_outbox), which is its first field.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn outbox_key(&self) -> Option<Key> {
+        let payload = self.is_for_outbox().then(|| extension::payload(self))?;
+        postcard::take_from_bytes(payload).ok().map(|(key, _)| key)
     }
 }

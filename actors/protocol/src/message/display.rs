@@ -82,7 +82,7 @@ impl fmt::Display for Message {
             Message::RingEpoch(m) => write!(f, " epoch={}", m.epoch),
             Message::NewRing(m) => write!(f, " epoch={}", m.ring.epoch()),
             Message::RingReport(m) => write!(f, " epoch={}", m.report.epoch),
-            _ => self.delivery_sender().map_or(Ok(()), |key| write!(f, " key={key}")),
+            _ => self.outbox_key().map_or(Ok(()), |key| write!(f, " key={key}")),
         }
     }
 }

@@ -41,11 +41,13 @@ pub enum DataFormat {
     Forwarding,
     /// Entities with idempotency keys in their pages.
     IdempotencyTables,
+    /// Commands on entities that run at any node whose program can. Stored data does not change.
+    Delegation,
 }
 
 impl DataFormat {
     /// The newest format that this version can read.
-    pub const NEWEST: DataFormat = DataFormat::IdempotencyTables;
+    pub const NEWEST: DataFormat = DataFormat::Delegation;
 
     /// The number in status reports and ring maps. A newer peer may report an unknown number.
     #[must_use]
@@ -66,7 +68,7 @@ impl DataFormat {
             Self::Multicast => DirectoryFormat(9),
             Self::Groups | Self::Runs => DirectoryFormat(10),
             Self::Tables | Self::Forwarding => DirectoryFormat(11),
-            Self::IdempotencyTables => DirectoryFormat(12),
+            Self::IdempotencyTables | Self::Delegation => DirectoryFormat(12),
         }
     }
 }
@@ -128,6 +130,7 @@ mod tests {
             Tables,
             Forwarding,
             IdempotencyTables,
+            Delegation,
         ];
         // A new format does not compile until it has an arm here. Add it to `formats`, too.
         let numbers = |format| match format {
@@ -145,6 +148,7 @@ mod tests {
             Tables => (11, 11),
             Forwarding => (12, 11),
             IdempotencyTables => (13, 12),
+            Delegation => (14, 12),
         };
         for format in formats {
             assert_eq!((format.wire(), format.directory().0), numbers(format), "{format:?}");

@@ -11,6 +11,8 @@ mod backup;
 pub mod chain;
 mod clients;
 #[doc(hidden)]
+pub mod delegations;
+#[doc(hidden)]
 pub mod deliveries;
 mod display;
 #[doc(hidden)]

@@ -6,6 +6,7 @@ use super::{
     anti_entropy::*,
     backup::*,
     clients::*,
+    delegations::{Delegate, Delegated},
     deliveries::{Deliver, Delivered},
     extension,
     leases::*,
@@ -329,6 +330,9 @@ messages! {
     // Forwarded deliveries.
     89 Deliver:   Client -> Client, ANY_ORDER;
     90 Delivered: Client -> Client, ANY_ORDER;
+    // Commands for another node's program.
+    91 Delegate:  Client -> Client, ANY_ORDER;
+    92 Delegated: Client -> Client, ANY_ORDER;
 }
 
 impl Message {
