@@ -12,12 +12,19 @@
 
 #[path = "fixtures/delivery_scenes.rs"]
 mod delivery_scenes;
+#[path = "fixtures/deploy_scenes.rs"]
+#[allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
+mod deploy_scenes;
 #[path = "fixtures/entities.rs"]
 mod fixtures;
 #[path = "fixtures/mailbox.rs"]
 mod mailbox;
 #[path = "controls/ring_scenes.rs"]
 mod ring_scenes;
+#[path = "fixtures/versions.rs"]
+#[allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+#[allow(dead_code, reason = "the controls deploy one of the versions")]
+mod versions;
 
 use fixtures::{Add, Counter};
 use simpledynamo_actors::entity;
@@ -296,8 +303,8 @@ fn scripted_recoveries_without_guards() {
 }
 
 /// The rules of deliveries, each with its scene and its symptom.
-const DELIVERY_SCENES: [(Rule, Scene, &str); 8] = {
-    use delivery_scenes::*;
+const DELIVERY_SCENES: [(Rule, Scene, &str); 10] = {
+    use {delivery_scenes::*, deploy_scenes::*};
     [
         (Rule::VersionsInBatchDiffer, batched_messages_start_jobs, "the same id"),
         (Rule::BarrierBeforePause, a_delivery_reads_before_a_quorum_has_its_message, "a clock"),
@@ -307,6 +314,8 @@ const DELIVERY_SCENES: [(Rule, Scene, &str); 8] = {
         (Rule::RunsAtReceiver, many_entities_send_to_one, "conflict"),
         (Rule::HotSenderStays, a_few_entities_keep_asking_one, "conflict"),
         (Rule::UnansweredIsSuspect, a_message_stops_the_node_that_runs_it, "no retry is suspect"),
+        (Rule::AnyNodeRuns, a_canary_is_deployed_under_faults, "is refused"),
+        (Rule::TicketRunsOnce, delegated_requests_are_duplicated, "is doubled"),
     ]
 };
 

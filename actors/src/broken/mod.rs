@@ -238,6 +238,11 @@ rules! {
     HotSenderStays,
     /// Every try after an unanswered one is suspect. Disabled: it is not.
     UnansweredIsSuspect,
+    /// A message runs at any node whose program can handle it. Disabled: only at a replica, or at
+    /// its caller's node.
+    AnyNodeRuns,
+    /// A delegated command runs once per ticket. Disabled: once per request.
+    TicketRunsOnce,
 }
 
 impl Rule {
@@ -316,6 +321,8 @@ impl Rule {
             | Rule::ReceiversDeclared
             | Rule::RunsAtReceiver
             | Rule::UnansweredIsSuspect
+            | Rule::AnyNodeRuns
+            | Rule::TicketRunsOnce
             | Rule::LivesCompared => &[Replication::Quorum, Replication::Chain],
             Rule::TailConfirms
             | Rule::RegisterDecides

@@ -2,10 +2,12 @@
 //! timers, and offers their jobs to workers.
 //!
 //! The entity's first unsuspected replica does this work. Each later replica waits longer, so it
-//! acts only if the earlier ones are down or do not know the type. Two nodes acting together
+//! acts only if the earlier ones are down or slow. Two nodes acting together
 //! duplicate nothing: one transaction removes a message from the sender and applies it to the
 //! receiver, and the write that handles a timer also removes it.
 
+mod calls;
+mod delegation;
 mod deliveries;
 mod due_queue;
 mod forwarding;
@@ -15,15 +17,18 @@ mod replicas;
 mod reports;
 mod schedule;
 mod subscriptions;
+mod tickets;
 mod turns;
 
-pub(crate) use forwarding::{FORWARDED_MAX, Forwarding};
+pub(crate) use calls::PeerCalls;
+pub(crate) use delegation::Delegation;
+pub(crate) use forwarding::FORWARDED_MAX;
 pub(crate) use replicas::Replicas;
 
 use crate::{
     broken::{Rule, is_broken},
-    common::{clock::Clock, log_limit::LogLimiter, metrics::Metrics},
-    execution::Executor,
+    common::{clock::Clock, log_limit::LogLimiter, metrics::Metrics, peer_status::PeerStatuses},
+    execution::{DelegationRequest, Executor},
     flow::SpanLog,
     messages::{FromNode, LocalGet},
     replica::{
@@ -36,18 +41,19 @@ use actix::Recipient;
 use bytes::Bytes;
 use deliveries::RunningDeliveries;
 use due_queue::DueWork;
-use futures::future::join3;
+use futures::future::join4;
 use offers::{JobOffer, JobOffers};
 use simpledynamo_data::{
-    common::args::Failure,
-    entity::{self, DueParts, EntityTypes, FORCE, jobs},
+    entity::{self, Decline, DueParts, EntityTypes, FINAL, FORCE, NextMessages, jobs},
     frame::Frame,
-    operation::{Command, Context, Expiry},
+    operation::{Command, Context, Expiry, TypedCommand},
     value::database::Database,
 };
 use simpledynamo_protocol::{
-    clients::interests::WorkersByName, execution::Body, message::deliveries::DeliveryProgress,
-    outcome::CommandError,
+    clients::interests::WorkersByName,
+    execution::Body,
+    message::{delegations::EntityCommand, deliveries::DeliveryProgress},
+    outcome::Outcome,
 };
 use simpledynamo_protocol::{record::Key, ring::NodeId, time::WallMillis};
 use std::{cell::RefCell, rc::Rc, sync::Arc, time::Duration};
@@ -67,8 +73,8 @@ const SLEEP_MAX: Duration = Duration::from_secs(1);
 const YIELD_AFTER: usize = 256;
 /// Milliseconds after which timers that keep firing must let a due message pass.
 const STARVED_AFTER: WallMillis = 1_000;
-/// How long a message waits for a node that knows its type, before it becomes a dead letter.
-const UNKNOWN_MESSAGE_WAIT: Duration = Duration::from_secs(60);
+/// How long a message waits for a program that can handle it, before it becomes a dead letter.
+const UNKNOWN_MESSAGE_WAIT: Duration = Duration::from_secs(3_600);
 
 pub(crate) struct Outbox {
     pub(crate) me: NodeId,
@@ -84,7 +90,9 @@ pub(crate) struct Outbox {
     pub(crate) spans: SpanLog,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) log_limiter: LogLimiter,
-    pub(crate) forwarding: Forwarding,
+    pub(crate) peers: PeerStatuses,
+    pub(crate) forwarded: PeerCalls<Option<DeliveryProgress>>,
+    pub(crate) delegation: Delegation,
     pub(crate) running: RunningDeliveries,
 }
 
@@ -93,7 +101,7 @@ pub(crate) struct Outbox {
 struct Turn {
     /// The entity's due time.
     at: WallMillis,
-    /// Whether a message that this node does not know becomes a dead letter.
+    /// Whether a message that no node can handle becomes a dead letter.
     is_forced: bool,
     /// Whether another node, or this one before its start, has left the work undone. The message
     /// may have stopped that node.
@@ -103,16 +111,23 @@ struct Turn {
 }
 
 impl Outbox {
-    /// `inbox` has the peers' messages about forwarded deliveries.
-    pub(crate) async fn run(self, inbox: mpsc::Receiver<FromNode>) {
+    /// `inbox` has the peers' messages about forwarded deliveries and delegated commands.
+    pub(crate) async fn run(
+        self,
+        inbox: mpsc::Receiver<FromNode>,
+        delegations: mpsc::Receiver<DelegationRequest>,
+    ) {
         let outbox = Rc::new(self);
         let serve_peers = outbox.clone().serve_peers(inbox);
-        join3(outbox.clone().serve_due_entities(), outbox.serve_subscriptions(), serve_peers).await;
+        let serve_executors = outbox.clone().serve_executors(delegations);
+        let serve_due_entities = outbox.clone().serve_due_entities();
+        join4(serve_due_entities, outbox.serve_subscriptions(), serve_peers, serve_executors).await;
     }
 
     async fn serve_due_entities(self: Rc<Self>) {
         if self.entities == EntityTypes::NONE {
-            return;
+            // Most such nodes never store an entity.
+            self.due.changed().await;
         }
         let started = (Instant::now(), self.clock.now().wall);
         let turns: Rc<RefCell<Turns>> = Rc::default();
@@ -143,6 +158,9 @@ impl Outbox {
                 if jobs::names(&key).is_some() {
                     offers.update(now, &key, work);
                 } else {
+                    if work.is_none() {
+                        self.metrics.awaited_messages.forget(&key);
+                    }
                     turns.borrow_mut().update(&key, work);
                 }
             }
@@ -197,7 +215,7 @@ impl Outbox {
         turn: &mut Turn,
         turns: &RefCell<Turns>,
     ) -> Option<DeliveryProgress> {
-        use DeliveryProgress::Made;
+        use DeliveryProgress::{Made, UnknownMessage};
         self.metrics.outbox_retries.add(usize::from(turn.previous.is_some()));
         // The rank in the ring counts here. A message may be the cause of a suspicion.
         if !self.replicas.is_first(key) {
@@ -212,7 +230,7 @@ impl Outbox {
         }
         // An outdated record costs only time, because the commands read the entity themselves.
         let record = self.store.send(LocalGet { key: key.clone() }).await.ok().flatten();
-        let due = record.map(|it| DueParts::of(&it.datum, self.clock.now().wall));
+        let due = record.as_ref().map(|it| DueParts::of(&it.datum, self.clock.now().wall));
         let DueParts { receivers, has_timer } = due.unwrap_or_default();
         let stored = deliveries::stored_keys(key, &receivers);
         if deliveries::first_receiver(&stored).is_some_and(|to| !turns.borrow_mut().admit(key, to))
@@ -227,6 +245,13 @@ impl Outbox {
         };
         if timers.is_none() && has_timer {
             timers = Some(self.wake(key, *turn).await);
+        }
+        if let Some(record) = record.filter(|_| timers.max(Some(messages)) == Some(UnknownMessage))
+        {
+            let next = NextMessages::of(Database::of(key).1, &record.datum, self.clock.now().wall);
+            let outgoing = next.outgoing.into_iter().filter(|_| messages == UnknownMessage);
+            let timer = next.timer.filter(|_| timers == Some(UnknownMessage));
+            self.metrics.awaited_messages.note(key, outgoing.chain(timer));
         }
         let timers = timers.unwrap_or(messages);
         Some(if messages == Made || timers == Made { Made } else { messages.max(timers) })
@@ -272,34 +297,67 @@ impl Outbox {
     async fn wake(&self, key: &Key, turn: Turn) -> DeliveryProgress {
         let command = entity::wake(&Key::from(Database::of(key).1));
         let context = self.context(turn);
-        let reply = async {
-            // The key's coordinator would not know the circumstances of the turn.
-            if let Command::Call(call) = &command
-                && (turn.is_forced || context.entities.waiter() == entity::Waiter::ThreadInDoubt)
-            {
-                return self.transact(key, &[], call.args().unwrap_or_default(), turn).await;
-            }
+        // The key's coordinator would not know that the turn is suspect.
+        let is_in_doubt = context.entities.waiter() == entity::Waiter::ThreadInDoubt;
+        let is_declined = turn.previous == Some(DeliveryProgress::UnknownMessage);
+        if !(is_in_doubt || is_declined || self.entities == EntityTypes::NONE) {
             let executor = Executor::new(&self.transactions, context);
-            executor.execute_on_key(key, command).await.map_err(CommandError::into_text)
-        };
-        self.run_step(key, reply).await.0
+            let reply = executor.execute_on_key(key, command.clone());
+            let progress = self.run_step(key, reply).await.0;
+            if progress != DeliveryProgress::UnknownMessage {
+                return progress;
+            }
+        }
+        let Command::Call(call) = command else { return DeliveryProgress::NothingDue };
+        let args = call.args().unwrap_or_default();
+        self.run_step(key, self.transact_anywhere(key, &[], args, turn)).await.0
     }
 
     /// Runs a command on the entity at `key`, in a transaction that also declares the `others`.
-    async fn transact(
+    async fn transact(&self, key: &Key, others: &[Key], args: Vec<Bytes>, turn: Turn) -> Outcome {
+        if self.entities == EntityTypes::NONE {
+            // Such a node leaves even jobs, publications and ends to a program.
+            return Ok(Frame::Error(Decline::UnknownMessage.into_error()));
+        }
+        let database = Database::of(key).0;
+        let body =
+            Body::Call { args: args.into(), database, keys: declared(key, others).collect() };
+        Executor::new(&self.transactions, self.context(turn)).execute(body.into()).await
+    }
+
+    /// Like [`Outbox::transact`], at the first node that does not decline the command. A message
+    /// fails for its type only after all nodes have just declined it.
+    async fn transact_anywhere(
         &self,
         key: &Key,
         others: &[Key],
-        mut args: Vec<Bytes>,
+        args: Vec<Bytes>,
         turn: Turn,
-    ) -> Result<Frame, Failure> {
-        args.extend(turn.is_forced.then_some(FORCE));
-        let keys = std::iter::once(key).chain(others.iter().filter(|it| *it != key)).cloned();
-        let database = Database::of(key).0;
-        let body = Body::Call { args: args.into(), database, keys: keys.collect() };
-        let executor = Executor::new(&self.transactions, self.context(turn));
-        executor.execute(body.into()).await.map_err(CommandError::into_text)
+    ) -> Outcome {
+        let run = async |args: Vec<Bytes>| {
+            let reply = self.transact(key, others, args.clone(), turn).await?;
+            if Decline::of(&reply).is_none() {
+                return Ok(reply);
+            }
+            let command = Command::Call(TypedCommand::new(&args, 0));
+            let keys = declared(key, others).collect();
+            let command = EntityCommand { keys, command, is_suspect: turn.is_suspect };
+            Executor::new(&self.transactions, self.context(turn))
+                .or_delegate(Ok(reply), command)
+                .await
+        };
+        let with = |option| [&args[..], &[option]].concat();
+        let reply = run(args.clone()).await?;
+        match Decline::of(&reply) {
+            Some(Decline::WouldFail(_)) => run(with(FINAL)).await,
+            Some(_) if turn.is_forced => self.transact(key, others, with(FORCE), turn).await,
+            _ => Ok(reply),
+        }
     }
+}
+
+fn declared<'a>(key: &'a Key, others: &'a [Key]) -> impl Iterator<Item = Key> + use<'a> {
+    std::iter::once(key).chain(others.iter().filter(move |it| *it != key)).cloned()
 }
 
 /// The backoff after a turn without progress, which follows `turns` others.

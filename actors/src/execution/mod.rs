@@ -8,6 +8,7 @@ mod batch;
 mod caller;
 mod conditions;
 mod connection;
+mod delegation;
 mod guard;
 mod multi_key;
 mod request;
@@ -15,6 +16,8 @@ mod single_key;
 
 pub use caller::Caller;
 pub use connection::{CONCURRENT_WINDOW, CommandState, Connection};
+pub(crate) use delegation::DelegationRequest;
+pub use delegation::Delegator;
 pub use guard::StartGuard;
 pub use multi_key::{KEYS_IN_FLIGHT, too_long};
 

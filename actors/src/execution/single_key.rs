@@ -1,7 +1,7 @@
 //! Single-key commands: one request to the router. A command that meets a locked key waits, and one
 //! that its coordinator cannot execute continues as a transaction.
 
-use super::{Executor, batch::GroupOptions, certain, listing_request};
+use super::{Executor, batch::GroupOptions, certain, delegation::has_handler, listing_request};
 use crate::{
     flow::{ClientSpans, CommandTrace, delivery::observer},
     messages::{Completed, Verdict, errors},
@@ -10,7 +10,7 @@ use crate::{
 use futures::future::LocalBoxFuture;
 use simpledynamo_data::{
     common::args::Failure,
-    entity::{self, fencing::FencingToken},
+    entity::{self, Decline, fencing::FencingToken},
     frame::Frame,
     operation::{Command, Context, Reply, TxnReply},
     value::{
@@ -20,6 +20,7 @@ use simpledynamo_data::{
 };
 use simpledynamo_protocol::{
     execution::{Body, DataCommand, Route},
+    message::delegations::EntityCommand,
     outcome::{CommandError, Outcome, Refusal, RefusalCause},
     transaction::{Conflict, ConflictTracker, KeyAnswer, Registers},
 };
@@ -121,18 +122,9 @@ impl Executor {
                 TxnReply::Busy { txn, primary } => Conflict { key: key.clone(), txn, primary },
                 TxnReply::Needs(other) => break Some(other),
                 TxnReply::Standalone => break None,
-                // The transaction fails with the cause.
-                TxnReply::Unsupported if has_unreadable_message(command, context) => break None,
-                TxnReply::Unsupported
-                    if knows_messages(command, context)
-                        && is_unreadable(&driver, key, context).await =>
-                {
-                    break None;
-                }
-                TxnReply::Unsupported => {
-                    return self
-                        .record_spans(command, Err(unknown_message(key, command, context).into()));
-                }
+                // No replica can handle the message, but this node or another one may.
+                TxnReply::Unsupported if !entities.is_empty() => break None,
+                TxnReply::Unsupported => return Err(unknown_message(key, command, context).into()),
                 _ => return Err("ERR a node sent an unexpected reply".into()),
             };
             let is_starving = match command.is_read() {
@@ -175,6 +167,7 @@ impl Executor {
         let mut request = self.transaction_of(&continued, false);
         // The coordinator reports the other key without its database prefix.
         let other = other.map(|name| request.database.key(&name));
+        let has_messages = !entities.is_empty();
         let others = BTreeSet::from_iter(entities.into_iter().chain(other));
         request.keys.extend(others.into_iter().filter(|other| other != key));
         if let Command::Call(call) = command
@@ -184,13 +177,16 @@ impl Executor {
             request.seed = call.seed();
         }
         drop(permit);
+        let keys = has_messages.then(|| request.keys.clone());
         // An optional read does not queue, and overtakes the intents that are stored after it began.
         let is_optional = command.is_read() && tracker.has_met_several();
         let options = GroupOptions { is_optional, is_run: false };
         let result = self.clone().admitted().submit(vec![request], traces, options).await.pop();
         let result = result.unwrap_or(Err(if is_optional { LOCKED.into() } else { ABANDONED }));
         let outcome = certain(command.is_read(), result).map(|it| self.committed(&continued, it));
-        self.record_spans(command, outcome)
+        let Some(keys) = keys else { return self.record_spans(command, outcome) };
+        let transaction = EntityCommand { keys, command: command.clone(), is_suspect: false };
+        self.end_messages(key, command, self.or_delegate(outcome, transaction).await)
     }
 
     /// Executes a write to entities or a topic in one transaction with the check of a token. The
@@ -208,17 +204,30 @@ impl Executor {
         }
         let guarded = token.guard(command).ok_or("ERR the command cannot be fenced")?;
         let span = guarded.seed();
-        let guarded = DataCommand::from(Body::OnKey(key.clone(), Command::Call(guarded)));
+        let fenced = Command::Call(guarded);
+        let guarded = DataCommand::from(Body::OnKey(key.clone(), fenced.clone()));
         let mut request = self.transaction_of(&guarded, false);
         let messages = entity::invocations(command).into_iter();
         let others = messages.map(|it| Database::of(key).0.key(&it.key)).filter(|it| it != key);
         request.keys.extend(others.chain([token.key.clone()]));
         request.seed = span;
+        let transaction =
+            EntityCommand { keys: request.keys.clone(), command: fenced, is_suspect: false };
         let result = self
             .submit(vec![request], &[CommandTrace::default()], GroupOptions::default())
             .await
             .pop();
         let outcome = result.unwrap_or(Err(ABANDONED)).map(|it| self.committed(&guarded, it));
+        self.end_messages(key, command, self.or_delegate(outcome, transaction).await)
+    }
+
+    /// Ends a client's messages. A decline that is left is that of all nodes, and so a refusal.
+    fn end_messages(&self, key: &Key, command: &Command, outcome: Outcome) -> Outcome {
+        let decline = outcome.as_ref().ok().and_then(Decline::of);
+        let outcome = decline.map_or(outcome, |decline| {
+            let unknown = || unknown_message(key, command, self.context());
+            Err(decline.into_reason().unwrap_or_else(unknown).into())
+        });
         self.record_spans(command, outcome)
     }
 
@@ -252,53 +261,20 @@ fn may_queue(key: &Key, command: &Command, context: Context) -> bool {
     is_known && is_client_key(key)
 }
 
-/// Whether an entity's state has this program's version, but does not fit its type, or whether the
-/// entity has rows, to which that may apply.
-async fn is_unreadable(registers: &impl Registers, key: &Key, context: Context) -> bool {
-    let name = Key::from(Database::of(key).1);
-    let Some(kind) = entity::names(&name).and_then(|(name, _)| context.entities.find(name)) else {
-        return false;
-    };
-    let read = async |command| registers.execute_all(vec![(key.clone(), command)]).await.pop();
-    if let Some(KeyAnswer::Reply(tables)) = read(entity::tables(&name)).await
-        && Frame::from(tables).into_parts().is_some_and(|tables| !tables.is_empty())
-    {
-        return true;
-    }
-    let answer = read(entity::state(&name, None)).await;
-    let Some(KeyAnswer::Reply(Reply::Bulk(stored))) = answer else { return false };
-    entity::EntitySnapshot::read(&stored).is_some_and(|it| {
-        it.type_version == kind.version && (kind.show)(kind.version, &it.state).is_none()
-    })
-}
-
-/// Whether this program has a handler for each message of a command.
-fn knows_messages(command: &Command, context: Context) -> bool {
-    entity::invocations(command).iter().all(|it| {
-        let kind = entity::names(&it.key).and_then(|(name, _)| context.entities.find(name));
-        kind.is_some_and(|kind| kind.message(&it.message).is_some())
-    })
-}
-
-/// Whether a message has a name that this program knows, but does not fit its type.
-fn has_unreadable_message(command: &Command, context: Context) -> bool {
-    entity::invocations(command).iter().any(|it| {
-        // Only a schema limits the depth of a value, which is decoded here without supervision.
-        let kind = entity::names(&it.key).and_then(|(name, _)| context.entities.find(name));
-        let known = kind.and_then(|kind| kind.message(&it.message));
-        entity::schema::split(&it.body).is_some()
-            && known.is_some_and(|known| (known.show_body)(&it.body, it.form).is_none())
-    })
-}
-
 fn is_for_entity(command: &Command) -> bool {
     matches!(command, Command::Call(call) if call.spec().is_some_and(|it| it.group == "entity"))
 }
 
+/// The error for the first message that this program lacks, or else for the command's first one.
 fn unknown_message(key: &Key, command: &Command, context: Context) -> Failure {
     let messages = entity::invocations(command);
-    let message = messages.first().map_or(&b"for its timer"[..], |first| &first.message);
-    entity::unknown_message(Database::of(key).1, message, context.entities).into()
+    let unknown =
+        messages.iter().find(|it| !has_handler(context.entities, it)).or(messages.first());
+    let (key, message) = match unknown {
+        Some(it) => (&it.key[..], &it.message[..]),
+        None => (Database::of(key).1, &b"for its timer"[..]),
+    };
+    entity::unknown_message(key, message, context.entities).into()
 }
 
 #[cfg(test)]

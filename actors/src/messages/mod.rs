@@ -464,6 +464,8 @@ pub struct NodeHandle {
     #[doc(hidden)]
     pub command_log: CommandLog,
     #[doc(hidden)]
+    pub delegator: crate::execution::Delegator,
+    #[doc(hidden)]
     pub is_any_disk_full: Arc<dyn Fn() -> bool + Send + Sync>,
     /// The dependencies of a front end's transactions.
     pub transactions: TransactionDeps,

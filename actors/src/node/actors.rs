@@ -15,9 +15,10 @@ use crate::{
     coordinator::CoordinatorDeps,
     detector::{Detector, DetectorDeps},
     entity::{
-        outbox::{Forwarding, Outbox, Replicas},
+        outbox::{Delegation, Outbox, PeerCalls, Replicas},
         supervision::quarantine::QuarantineSync,
     },
+    execution::{DelegationRequest, Delegator},
     flow::{CommandLog, Recorder},
     membership::{Membership, MembershipDeps, StatusExchange},
     messages::{ClientLinks, FromNode, PageDeps, TransactionDeps},
@@ -65,12 +66,14 @@ pub(super) struct Node {
     pub(super) recorder: Recorder,
     pub(super) commands: CommandLog,
     pub(super) remote: Rc<RemoteService>,
+    pub(super) delegator: Delegator,
 }
 
-/// The channels on which the dispatcher passes messages of peers to tasks.
+/// The channels on which the dispatcher and the executors pass messages to tasks.
 pub(super) struct TaskInboxes {
     pub(super) subscriptions: mpsc::Receiver<NodeId>,
     pub(super) deliveries: mpsc::Receiver<FromNode>,
+    pub(super) delegations: mpsc::Receiver<DelegationRequest>,
 }
 
 impl Node {
@@ -106,7 +109,7 @@ impl Node {
         let outbox = self.outbox(notifier.clone());
         let quarantine = quarantine(&outbox);
         let mut tasks = JoinSet::new();
-        tasks.spawn_local(outbox.run(inboxes.deliveries));
+        tasks.spawn_local(outbox.run(inboxes.deliveries, inboxes.delegations));
         tasks.spawn_local(quarantine.run());
         tasks.spawn_local(notifier.run());
         let prune = prune_after_changes(self.context().ring, self.addresses.replica.clone());
@@ -175,6 +178,7 @@ impl Node {
             routers: self.addresses.submissions(),
             admission,
             log: self.commands.clone(),
+            delegator: self.delegator.clone(),
         };
         Transactions::new(me, node, clock, initiator)
     }
@@ -249,11 +253,9 @@ impl Node {
             spans,
             metrics,
             log_limiter: Default::default(),
-            forwarding: Forwarding::new(
-                self.bridge.sender(),
-                self.state.peers.clone(),
-                self.first_rpc(callers::OUTBOX),
-            ),
+            peers: self.state.peers.clone(),
+            forwarded: PeerCalls::new(self.bridge.sender(), self.first_rpc(callers::OUTBOX)),
+            delegation: Delegation::new(self.bridge.sender(), self.first_rpc(callers::DELEGATION)),
             running: Default::default(),
         }
     }

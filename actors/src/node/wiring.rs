@@ -12,6 +12,7 @@ use crate::{
     bridge::{Bridge, net::Net},
     common::context::NodeContext,
     entity::outbox::FORWARDED_MAX,
+    execution::Delegator,
     flow::{self, Recorder},
     messages::{ClientLinks, NodeHandle, RingLinks},
     remote::{RemoteDeps, RemoteService},
@@ -130,9 +131,20 @@ async fn connect<N: Net>(
     let ring = context.ring.get();
     let bridge = bridge.start(net, (settings, &ring), state.myself, &recorder, dispatcher).await?;
     let commands = flow::CommandLog::new(context.me, context.incarnation, &recorder);
-    let node =
-        Node { state, clients, addresses, replica, shared, bridge, recorder, commands, remote };
-    Ok((node, TaskInboxes { subscriptions, deliveries }))
+    let (delegator, delegations) = Delegator::channel();
+    let node = Node {
+        state,
+        clients,
+        addresses,
+        replica,
+        shared,
+        bridge,
+        recorder,
+        commands,
+        remote,
+        delegator,
+    };
+    Ok((node, TaskInboxes { subscriptions, deliveries, delegations }))
 }
 
 fn handle(node: &Node) -> NodeHandle {
@@ -145,6 +157,7 @@ fn handle(node: &Node) -> NodeHandle {
         commands: addresses.submissions(),
         admission: context.admission,
         command_log: node.commands.clone(),
+        delegator: node.delegator.clone(),
         is_any_disk_full: Arc::new(move || full_disks.is_any_full()),
         transactions: node.transaction_deps(),
         scan: addresses.scan.clone().recipient(),

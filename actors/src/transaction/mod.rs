@@ -43,6 +43,7 @@ use crate::{
         expiration_feed::ExpirationFeed,
         metrics::Metrics,
     },
+    execution::Delegator,
     flow::{BatchTrace, CommandLog},
     messages::{NodeHandle, Routers, TransactionDeps, errors::NOT_ADMITTED},
 };
@@ -116,6 +117,7 @@ pub struct NodeLinks {
     pub expirations: ExpirationFeed,
     /// With the ring, a run prefers a primary key that this node coordinates.
     pub ring: Option<CurrentRing>,
+    pub delegator: Delegator,
 }
 
 impl From<&NodeHandle> for NodeLinks {
@@ -128,6 +130,7 @@ impl From<&NodeHandle> for NodeLinks {
             metrics: node.metrics.clone(),
             expirations: node.expirations.clone(),
             ring: Some(node.ring.current.clone()),
+            delegator: node.delegator.clone(),
         }
     }
 }
@@ -145,6 +148,7 @@ pub(crate) struct TransactionsInner {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) groups: KeyGroups,
     pub(crate) clock: Clock,
+    pub(crate) delegator: Delegator,
     batch_limit: RefCell<BatchLimit>,
     /// Each unanswered group under that limit holds a clone, so that these can be counted.
     limited_batches: Rc<()>,
@@ -282,12 +286,9 @@ impl TransactionsInner {
 
 impl Transactions {
     #[must_use]
-    pub fn new(
-        me: NodeId,
-        NodeLinks { deps, routers, admission, log, metrics, expirations, ring }: NodeLinks,
-        clock: Clock,
-        initiator: Initiator,
-    ) -> Transactions {
+    pub fn new(me: NodeId, links: NodeLinks, clock: Clock, initiator: Initiator) -> Transactions {
+        let NodeLinks { deps, routers, admission, log, metrics, expirations, ring, delegator } =
+            links;
         let began = clock.now().wall;
         let unrecoverable_for = deps.deadline;
         Transactions(Rc::new(TransactionsInner {
@@ -303,6 +304,7 @@ impl Transactions {
             groups: deps.pages.as_ref().map(|it| it.groups.clone()).unwrap_or_default(),
             deps,
             clock,
+            delegator,
             ring,
             initiator,
             began,

@@ -99,6 +99,7 @@ pub(super) fn with_one_blocking_thread(test: impl AsyncFnOnce(Transactions)) {
         metrics: Default::default(),
         expirations: Default::default(),
         ring: None,
+        delegator: Default::default(),
     };
     let transactions = Transactions::new(NodeId(1), node, Clock::system(), Initiator::Clients);
     tokio::task::LocalSet::new().block_on(&runtime, async {

@@ -207,10 +207,9 @@ fn a_message_behind_an_unknown_one_reaches_the_nodes_that_know_it() -> Result<()
         t.install_types(*node, true);
         t.restart(*node).keep_disk();
     }
-    t.advance(ms(5_000))?;
     assert!(t.stored(others[0], &key(&known)).is_none());
-    t.advance(ms(57_000))?;
-    until_count(&mut t, &known, 1).map(drop)
+    assert!(until_count(&mut t, &known, 1)? < ms(5_000));
+    Ok(())
 }
 
 /// A delivery that outlived its node would keep the data directory locked.

@@ -10,7 +10,10 @@ use serde::{Deserialize, Serialize};
 use simpledynamo_actors::entity::{self, Answer, Cx, Entity, EntityTypes, Handle};
 use simpledynamo_data::{
     commands::execution::{Execution, Stop},
-    entity::{self as commands, DEAD_LETTERS, DeadLetter, DeliveryKind, EntitySnapshot, FORCE},
+    entity::{
+        self as commands, DEAD_LETTERS, DeadLetter, Decline, DeliveryKind, EntitySnapshot, FINAL,
+        FORCE,
+    },
     frame::Frame,
     operation::{Command, Context},
     value::{Datum, Key, database::Database},
@@ -144,8 +147,23 @@ impl Keys {
         Keys { stored: BTreeMap::new(), context, database: Database::ZERO, seed: 0 }
     }
 
-    /// Executes a command as a transaction does.
+    /// Executes a command as the only node of a cluster does.
     fn execute(&mut self, args: &[Bytes]) -> Result<Frame, String> {
+        let result = self.execute_once(args);
+        let decline = result.clone().err().and_then(|it| Decline::of(&Frame::Error(it.into())));
+        let is_stored =
+            ["entity|wake", "entity|deliver", "entity|consume"].iter().any(|it| args[0] == it);
+        match decline {
+            Some(Decline::WouldFail(_)) if is_stored => {
+                self.execute_once(&[args, &[FINAL]].concat())
+            }
+            Some(decline) => Err(decline.into_reason().unwrap().into_owned()),
+            None => result,
+        }
+    }
+
+    /// Executes a command as a transaction does.
+    fn execute_once(&mut self, args: &[Bytes]) -> Result<Frame, String> {
         self.seed += 2;
         let mut wanted = BTreeSet::<Key>::new();
         loop {

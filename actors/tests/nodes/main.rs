@@ -5,12 +5,16 @@
 
 #[path = "../fixtures/delivery_scenes.rs"]
 mod delivery_scenes;
+#[path = "../fixtures/deploy_scenes.rs"]
+mod deploy_scenes;
 #[path = "../fixtures/entities.rs"]
 mod fixtures;
 #[path = "../fixtures/mailbox.rs"]
 mod mailbox;
 #[path = "../../../tests/seeds/mod.rs"]
 mod seeds;
+#[path = "../fixtures/versions.rs"]
+mod versions;
 
 mod backup;
 mod batching;
@@ -19,6 +23,7 @@ mod conditional_accepts;
 mod coordinator_reads;
 mod damaged_start;
 mod deliveries;
+mod deploys;
 mod entities;
 mod entity_commands;
 mod events;

@@ -156,6 +156,7 @@ impl FakeNode {
             commands: MessageBatcher::new(address.clone().recipient()).into(),
             admission,
             command_log: Default::default(),
+            delegator: Default::default(),
             is_any_disk_full: Arc::new(|| false),
             transactions: TransactionDeps {
                 pages: None,

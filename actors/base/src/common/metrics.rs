@@ -280,6 +280,8 @@ pub struct Metrics {
     /// The subscribers in this replica that are behind their topics.
     #[doc(hidden)]
     pub subscriber_lags: parking_lot::Mutex<Vec<SubscriberLag>>,
+    #[doc(hidden)]
+    pub awaited_messages: super::awaited::AwaitedMessages,
     /// The largest key groups that this node stores.
     pub largest_groups: parking_lot::Mutex<Vec<GroupSize>>,
     requests: [[Counter; OUTCOMES.len()]; COMMANDS.len()],

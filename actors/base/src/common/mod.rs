@@ -1,6 +1,7 @@
 //! Utilities that every actor may use: clocks, metrics, admission, peer status and limits.
 
 pub mod admission;
+pub mod awaited;
 pub mod build;
 pub mod busy_poll;
 pub mod cgroup;

@@ -13,6 +13,7 @@ use crate::{
 use bytes::Bytes;
 
 mod dead_letter;
+mod decline;
 #[doc(hidden)]
 pub mod fencing;
 pub(crate) mod invocation;
@@ -39,6 +40,8 @@ pub use crate::types::{
     span_id::SpanId,
 };
 pub use dead_letter::{DEAD_LETTERS, DeadLetter, NOT_RETRYABLE, fuzz as fuzz_dead_letter};
+#[doc(hidden)]
+pub use decline::Decline;
 pub use invocation::{Invocation, idempotency_id, invocations, is_atomic, is_delete};
 pub use report::{DeliveryOutcome, DeliveryReport};
 pub use snapshot::EntitySnapshot;
@@ -79,9 +82,9 @@ pub(crate) const EXISTS: &str = "entity|exists";
 pub(crate) const RETRY: &str = "entity|retry";
 /// `KEY LEASE REASON`: see [`jobs::bury`].
 pub(crate) const BURY: &str = "entity|bury";
-/// `KEY`: fires the due timers, and drops expired idempotency tables; see [`wake`].
+/// `KEY [FINAL | FORCE]`: fires the due timers, and drops expired idempotency tables; see [`wake`].
 pub(crate) const WAKE: &str = "entity|wake";
-/// `KEY [FORCE] [DECLARED] [LIMIT]`: delivers outgoing messages, by default one; see [`deliver`].
+/// `KEY [FINAL | FORCE] [DECLARED] [LIMIT]`: delivers outgoing messages, by default one; see [`deliver`].
 pub(crate) const DELIVER: &str = "entity|deliver";
 /// Reads an entity's state unless its version is `SEEN`. Arguments: `KEY [SEEN]`; see [`state`].
 pub const STATE: &str = "entity|state";
@@ -250,6 +253,11 @@ pub fn unknown_message(key: &[u8], message: &[u8], known: EntityTypes) -> String
 /// executing node does not know.
 pub const FORCE: Bytes = Bytes::from_static(b"force");
 
+/// The argument for [`wake`] and [`deliver`] that counts the failure of an undecodable message,
+/// instead of declining it. A coordinator must not get it, because an older one reads it as [`FORCE`].
+#[doc(hidden)]
+pub const FINAL: Bytes = Bytes::from_static(b"final");
+
 /// The argument for [`deliver`] that ends its batch before a receiver that the transaction has not
 /// read, unless that is the first.
 pub const DECLARED: Bytes = Bytes::from_static(b"declared");
@@ -288,6 +296,37 @@ impl DueParts {
                 || entity.has_expired_table(now),
         }
     }
+}
+
+/// The messages that an entity's due work begins with, each as `TYPE/MESSAGE`.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct NextMessages {
+    pub outgoing: Vec<String>,
+    pub timer: Option<String>,
+}
+
+impl NextMessages {
+    #[must_use]
+    pub fn of(key: &[u8], stored: &Datum, now: WallMillis) -> NextMessages {
+        let entity = StoredEntity::without_tables(stored).unwrap_or_default();
+        let due = entity.outbox_heads().filter(|(_, it)| it.not_before <= now);
+        let outgoing = due.filter(|(_, it)| !is_global(&it.to) && !is_sink(&it.to));
+        NextMessages {
+            outgoing: outgoing.map(|(_, it)| message_type(&it.to, &it.message)).collect(),
+            timer: entity.next_timer(now).map(|(_, timer)| match timer.name == END_TIMER {
+                true => message_type(key, &timer.name),
+                false => message_type(key, &timer.message),
+            }),
+        }
+    }
+}
+
+/// `TYPE/MESSAGE`, for a message to the entity at `key`.
+#[doc(hidden)]
+#[must_use]
+pub fn message_type(key: &[u8], message: &[u8]) -> String {
+    format!("{}/{}", names(key).unwrap_or_default().0, String::from_utf8_lossy(message))
 }
 
 /// The span of the next message in a stored entity's outbox. It changes when a delivery succeeds.

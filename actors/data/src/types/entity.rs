@@ -75,7 +75,7 @@ pub struct StoredEntity {
     pub state: Bytes,
     /// In order of delivery.
     pub outbox: VecDeque<OutgoingMessage>,
-    /// Unordered.
+    /// In the order in which they were set, which is that of timers with equal times.
     pub timers: Vec<Timer>,
     /// Oldest first.
     pub idempotency: VecDeque<IdempotencyRecord>,
@@ -142,6 +142,12 @@ impl StoredEntity {
     pub(crate) fn outbox_heads(&self) -> impl Iterator<Item = (usize, &OutgoingMessage)> {
         let mut receivers = BTreeSet::new();
         self.outbox.iter().enumerate().filter(move |(_, it)| receivers.insert(&it.to))
+    }
+
+    /// The due timer that must fire first, with its position.
+    pub(crate) fn next_timer(&self, now: WallMillis) -> Option<(usize, &Timer)> {
+        let due = self.timers.iter().enumerate().filter(|(_, timer)| timer.at <= now);
+        due.min_by_key(|(_, timer)| timer.at)
     }
 
     /// Returns when the next timer or message is due. A message without a backoff is due at 0.

@@ -89,6 +89,11 @@ pub(super) fn stored_keys(sender: &Key, receivers: &[Bytes]) -> Vec<Key> {
     declared.map(|to| database(to).key(to)).collect()
 }
 
+fn declared_delivery(sender: &Key) -> Vec<Bytes> {
+    let options = [DECLARED, BATCH_MAX.to_string().into()];
+    entity::deliver(Database::of(sender).1).into_iter().chain(options).collect()
+}
+
 impl Outbox {
     /// Delivers due messages of `sender`, which probably go to `receivers`.
     pub(super) async fn deliver(
@@ -98,7 +103,7 @@ impl Outbox {
         turn: &mut Turn,
     ) -> DeliveryProgress {
         if receivers.len() > DECLARED_MAX {
-            let progress = self.multicast(sender, Turn { is_forced: false, ..*turn }).await;
+            let progress = self.multicast(sender, *turn).await;
             if progress != DeliveryProgress::UnknownMessage {
                 return progress;
             }
@@ -109,10 +114,11 @@ impl Outbox {
             (DeliveryProgress::Delayed, Some((first, [_, ..]))) => {
                 self.route(sender, first, turn).await
             }
-            // A message becomes a dead letter only after all candidates have just declined it.
-            // A message to another receiver has other candidates.
-            (DeliveryProgress::UnknownMessage, _) if turn.is_forced => {
-                self.run_delivery(sender, receivers.get(..1).unwrap_or_default(), *turn).await
+            (DeliveryProgress::UnknownMessage, _) => {
+                let args = declared_delivery(sender);
+                self.run_step(sender, self.transact_anywhere(sender, &receivers, args, *turn))
+                    .await
+                    .0
             }
             (progress, _) => progress,
         }
@@ -147,15 +153,13 @@ impl Outbox {
         for key in receivers.iter().chain([sender]).filter(|key| !self.replicas.has_quorum(key)) {
             let executor = Executor::new(&self.transactions, self.context(Turn::default()));
             if let Err(error) = executor.execute_on_key(key, Command::Exists).await {
-                return self.run_step(sender, async { Err(error.into_text()) }).await.0;
+                return self.run_step(sender, async { Err(error) }).await.0;
             }
         }
         if is_broken(Rule::ReceiversDeclared) {
             return self.deliver_batch(sender, receivers.len().max(1), turn).await.0;
         }
-        let limit = if turn.is_forced { 1 } else { BATCH_MAX };
-        let options = [DECLARED, limit.to_string().into()];
-        let args = entity::deliver(Database::of(sender).1).into_iter().chain(options).collect();
+        let args = declared_delivery(sender);
         let step = self.run_step(sender, self.transact(sender, receivers, args, turn));
         self.running.limited(first_receiver(receivers).unwrap_or(sender), step).await.0
     }

@@ -5,10 +5,7 @@
 
 use super::{DeliveryProgress, Outbox, Turn, deliveries::first_receiver};
 use crate::{
-    bridge::{BridgeSender, Sent},
     broken::{Rule, is_broken},
-    common::peer_status::PeerStatuses,
-    flow::Cause,
     messages::FromNode,
 };
 use simpledynamo_data::{
@@ -17,46 +14,19 @@ use simpledynamo_data::{
 };
 use simpledynamo_protocol::{
     message::{
-        DataFormat, RpcId,
+        DataFormat,
+        delegations::Delegated,
         deliveries::{Deliver, Delivered},
     },
     ring::NodeId,
 };
-use std::{
-    cell::{Cell, RefCell},
-    collections::BTreeMap,
-    rc::Rc,
-    sync::Arc,
-};
-use tokio::{
-    sync::{Semaphore, mpsc, oneshot},
-    time::sleep,
-};
+use std::{rc::Rc, sync::Arc};
+use tokio::sync::{Semaphore, mpsc};
 
 /// A delivery to more receivers stays with its sender, the one key that all its batches need.
 const RECEIVERS_MAX: usize = 8;
-/// How often a request goes to one node. The waits double, and outlast a wait for admission.
-const REQUESTS_MAX: u32 = 6;
 /// The most requests of peers that wait for this node. A peer repeats a further one.
 pub(crate) const FORWARDED_MAX: usize = 8_192;
-
-pub(crate) struct Forwarding {
-    bridge: BridgeSender,
-    peers: PeerStatuses,
-    last: Cell<RpcId>,
-    pending: RefCell<BTreeMap<RpcId, oneshot::Sender<Option<DeliveryProgress>>>>,
-}
-
-impl Forwarding {
-    pub(crate) fn new(bridge: BridgeSender, peers: PeerStatuses, first: RpcId) -> Forwarding {
-        Forwarding { bridge, peers, last: Cell::new(first), pending: RefCell::default() }
-    }
-
-    fn accepts_requests(&self, node: NodeId) -> bool {
-        let status = self.peers.of(node).map(|peer| peer.status);
-        status.is_some_and(|it| it.ready && it.data_format >= DataFormat::Forwarding.wire())
-    }
-}
 
 impl Outbox {
     /// Has the first node that can run a delivery do so.
@@ -82,7 +52,7 @@ impl Outbox {
     fn candidates(&self, sender: &Key, receivers: &[Key], turn: Turn) -> Vec<NodeId> {
         let receiver = first_receiver(receivers).filter(|_| !is_broken(Rule::RunsAtReceiver));
         let mut nodes = receiver.map(|it| self.replicas.unsuspected(it)).unwrap_or_default();
-        nodes.retain(|node| *node == self.me || self.forwarding.accepts_requests(*node));
+        nodes.retain(|node| *node == self.me || self.accepts_deliveries(*node));
         // The answers of a hot entity would conflict with its batches at any other node.
         let is_hot = self.running.is_hot(sender) && !is_broken(Rule::HotSenderStays);
         // The node that ran the last delivery may be the cause of its failure.
@@ -96,6 +66,11 @@ impl Outbox {
         nodes
     }
 
+    fn accepts_deliveries(&self, node: NodeId) -> bool {
+        let status = self.peers.of(node).map(|peer| peer.status);
+        status.is_some_and(|it| it.ready && it.data_format >= DataFormat::Forwarding.wire())
+    }
+
     /// Returns `None` if `node` declines the delivery, or does not answer.
     async fn forward(
         &self,
@@ -104,35 +79,17 @@ impl Outbox {
         receivers: &[Key],
         turn: &mut Turn,
     ) -> Option<DeliveryProgress> {
-        let Forwarding { bridge, last, pending, .. } = &self.forwarding;
-        last.update(|last| RpcId { n: last.n + 1, ..last });
-        let rpc = last.get();
-        let (reply, mut answer) = oneshot::channel();
-        pending.borrow_mut().insert(rpc, reply);
-        let mut suspected = self.replicas.suspected.clone();
-        for round in 0..REQUESTS_MAX {
+        // A message may have stopped that node, and must not stop a second one.
+        let is_suspect = |has_timed_out: bool| {
+            turn.is_suspect || (has_timed_out && !is_broken(Rule::UnansweredIsSuspect))
+        };
+        let request = |rpc, has_timed_out| {
             let (sender, receivers) = (sender.clone(), receivers.to_vec());
-            let request = Deliver { sender, rpc, receivers, is_suspect: turn.is_suspect };
-            if bridge.send(node, &request.into(), Cause::NONE) != Sent::Queued {
-                self.replicas.check(node);
-                break;
-            }
-            let is_suspected = tokio::select! {
-                // A random choice would make a simulation irreproducible.
-                biased;
-                progress = &mut answer => return progress.ok().flatten(),
-                _ = suspected.wait_for(|nodes| nodes.contains(&node)) => true,
-                () = sleep(self.replicas.stagger() * (1 << round)) => false,
-            };
-            // A message may have stopped that node, and must not stop a second one.
-            turn.is_suspect |= !is_broken(Rule::UnansweredIsSuspect);
-            if is_suspected {
-                break;
-            }
-            self.replicas.check(node);
-        }
-        pending.borrow_mut().remove(&rpc);
-        None
+            Deliver { sender, rpc, receivers, is_suspect: is_suspect(has_timed_out) }.into()
+        };
+        let end = self.forwarded.call(&self.replicas, node, request).await;
+        turn.is_suspect = is_suspect(end.has_timed_out);
+        end.response.flatten()
     }
 
     /// Handles the requests and the responses of peers.
@@ -140,16 +97,18 @@ impl Outbox {
         let capacity = Arc::new(Semaphore::new(FORWARDED_MAX));
         while let Some(FromNode { from, message, cause, .. }) = inbox.recv().await {
             if let Some(Delivered { rpc, progress, .. }) = message.extension() {
-                let reply = self.forwarding.pending.borrow_mut().remove(&rpc);
-                // A repeated request may get several responses.
-                let _ = reply.map(|reply| reply.send(progress));
+                self.forwarded.respond(rpc, progress);
+            } else if let Some(Delegated { rpc, result, .. }) = message.extension() {
+                self.delegation.calls.respond(rpc, result);
+            } else if let Some(request) = message.extension() {
+                self.serve_delegation(from, request, cause);
             } else if let Some(request) = message.extension()
                 && let Ok(permit) = capacity.clone().try_acquire_owned()
             {
                 let outbox = self.clone();
                 tokio::task::spawn_local(async move {
                     let response = outbox.serve(request).await;
-                    outbox.forwarding.bridge.send(from, &response.into(), cause);
+                    outbox.forwarded.bridge.send(from, &response.into(), cause);
                     drop(permit);
                 });
             }

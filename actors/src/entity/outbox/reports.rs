@@ -3,11 +3,12 @@
 use super::{DeliveryProgress, Outbox};
 use crate::flow::{Span, SpanOutcome};
 use simpledynamo_data::{
-    common::{args::Failure, error_code::ErrorCode},
-    entity::{self, DeadLetter, DeliveryOutcome, DeliveryReport},
+    common::error_code::ErrorCode,
+    entity::{self, DeadLetter, DeliveryKind, DeliveryOutcome, DeliveryReport},
     frame::Frame,
     value::{Key, database::Database},
 };
+use simpledynamo_protocol::outcome::{CommandError, Outcome};
 
 impl Outbox {
     /// Awaits a command on an entity, and records the outcomes that it reports. Also returns their
@@ -15,10 +16,10 @@ impl Outbox {
     pub(super) async fn run_step(
         &self,
         key: &Key,
-        command: impl Future<Output = Result<Frame, Failure>>,
+        command: impl Future<Output = Outcome>,
     ) -> (DeliveryProgress, usize) {
         let began = self.clock.wall_micros();
-        let reports = match command.await {
+        let reports = match command.await.map_err(CommandError::into_text) {
             Ok(Frame::Int(0)) => return (DeliveryProgress::NothingDue, 0),
             Ok(Frame::Error(why)) | Err(why) => {
                 self.log_limiter.info(|| {
@@ -38,10 +39,15 @@ impl Outbox {
             return (DeliveryProgress::NothingDue, 0);
         }
         let count = reports.as_ref().map_or(1, Vec::len);
+        let mut progress = DeliveryProgress::Made;
         for report in reports.into_iter().flatten().filter_map(DeliveryReport::read) {
+            // A waiting timer stays due, so its next try needs a pause.
+            if report.awaits_upgrade() && report.letter.kind == DeliveryKind::Timer {
+                progress = DeliveryProgress::Delayed;
+            }
             self.record(report, began);
         }
-        (DeliveryProgress::Made, count)
+        (progress, count)
     }
 
     fn record(&self, report: DeliveryReport, began: u64) {

@@ -8,21 +8,23 @@ use super::{
     lags::LagMeter,
     schedule::{Delivery, Poll, Role, Schedule},
 };
-use crate::execution::Executor;
+use crate::{execution::Executor, messages::LocalGet};
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use simpledynamo_data::{
-    common::args::Failure,
     entity::{
-        EntityTypes,
-        subscriptions::consume,
+        message_type,
+        subscriptions::{consume, message_name},
         topics::{self, TopicPage},
     },
     frame::Frame,
     operation::Context,
     value::{Key, database::Database},
 };
-use simpledynamo_protocol::message::{News, Topic};
+use simpledynamo_protocol::{
+    message::{News, Topic},
+    outcome::Outcome,
+};
 use std::time::Duration;
 use tokio::{
     sync::broadcast::error::RecvError,
@@ -54,9 +56,6 @@ impl Outbox {
 
     fn update_schedule(&self, schedule: &mut Schedule, is_recovered: bool) {
         let changes = self.due.subscriptions().take_changes();
-        if self.entities == EntityTypes::NONE {
-            return;
-        }
         self.update_delays(schedule);
         for (entity, subscriptions) in changes {
             let role = Role { predecessors: self.replicas.predecessors(&entity), is_recovered };
@@ -132,21 +131,21 @@ impl Outbox {
         let page = self.read_page(topic.clone(), u64::MAX).await;
         if let Err(why) = &page {
             self.log_limiter.info(|| {
-                format!("{topic}: subscribed entities are delayed: {}", why.escape_debug())
+                format!("{topic}: subscribed entities are delayed: {}", why.text().escape_debug())
             });
         }
         (topic, page.ok().map(|page| page.last))
     }
 
-    async fn read_page(&self, topic: Key, after: u64) -> Result<PackedPage, Failure> {
+    async fn read_page(&self, topic: Key, after: u64) -> Outcome<PackedPage> {
         let context = Context::new(self.clock.now().wall, self.value_bytes_max);
         let executor = Executor::new(&self.transactions, context);
         let page = match executor.execute_on_key(&topic, topics::messages(&topic, after)).await {
             Ok(Frame::Bulk(packed)) => TopicPage::read(&packed)
                 .map(|page| PackedPage { last: page.last, bytes: Bytes::from_owner(packed) }),
-            Ok(Frame::Error(why)) => return Err(why),
+            Ok(Frame::Error(why)) => return Err(why.into()),
             Ok(_) => None,
-            Err(error) => return Err(error.into_text()),
+            Err(error) => return Err(error),
         };
         page.ok_or_else(|| "ERR a node sent an unexpected reply".into())
     }
@@ -154,7 +153,7 @@ impl Outbox {
     async fn deliver_page(
         &self,
         delivery: Delivery,
-        page: impl Future<Output = Result<PackedPage, Failure>>,
+        page: impl Future<Output = Outcome<PackedPage>>,
     ) -> (Delivery, DeliveryProgress) {
         let Delivery { ref topic, ref entity, cursor, is_forced, is_takeover, .. } = delivery;
         self.replicas.check_predecessors(entity);
@@ -165,10 +164,17 @@ impl Outbox {
         let turn = Turn { is_forced, is_suspect: is_takeover, ..Turn::default() };
         let command = async || {
             let args = consume(Database::of(entity).1, topic, cursor, page.clone()?.bytes);
-            self.transact(entity, &[], args, turn).await
+            self.transact_anywhere(entity, &[], args, turn).await
         };
         let step = async || self.run_step(entity, command()).await.0;
         let progress = self.with_barrier(entity, step).await;
+        if progress == DeliveryProgress::UnknownMessage
+            && let Ok(Some(record)) = self.store.send(LocalGet { key: entity.clone() }).await
+        {
+            let message = message_name(&record.datum, topic);
+            let awaited = message.map(|name| message_type(Database::of(entity).1, &name));
+            self.metrics.awaited_messages.note(entity, awaited);
+        }
         (delivery, progress)
     }
 }

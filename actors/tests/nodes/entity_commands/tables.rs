@@ -346,22 +346,20 @@ fn stored_messages_wait_until_all_nodes_store_tables() {
     keys.refuses(say("ask"), TABLES_DISABLED);
     let sends = ["first", "second"].map(|text| Do::Send("b".to_owned(), say(text).into()));
     keys.room("a", Do::All(sends.into())).unwrap();
-    keys.room("c", Do::All(vec![Do::After(1, say("timer").into()), Do::Subscribe])).unwrap();
+    keys.room("c", Do::Subscribe).unwrap();
     keys.publish_news();
     keys.consume_news("c").unwrap_err();
     keys.run_until(100_000);
     // An older replica gives up a message that has been due for a minute.
-    assert!(["a", "c"].iter().all(|name| keys.datum(name).due_at() > Some(100_000)));
-    let [sender, sleeper] =
-        ["a", "c"].map(|it| StoredEntity::without_tables(keys.datum(it)).unwrap());
-    assert!(sleeper.timers.iter().all(|timer| timer.delivery.failures == 0));
+    assert!(keys.datum("a").due_at() > Some(100_000));
+    let sender = StoredEntity::without_tables(keys.datum("a")).unwrap();
     assert_eq!(sender.outbox[0].delivery.failures, 0);
     assert!(!keys.stored.contains_key(&Key::from(commands::DEAD_LETTERS)));
     assert!(keys.stored.values().all(|(datum, _)| !datum.has_tables()));
     keys.context.stores_tables = true;
     keys.run_until(HOUR);
     keys.consume_news("c").unwrap();
-    assert_eq!([keys.lines("b"), keys.lines("c")], ["first second", "timer news"]);
+    assert_eq!([keys.lines("b"), keys.lines("c")], ["first second", "news"]);
 }
 
 #[test]
@@ -404,10 +402,23 @@ fn the_rows_that_a_message_reads_do_not_count_toward_the_next_one() {
 }
 
 #[test]
-fn one_write_postpones_all_timers_that_wait_for_the_upgrade() {
+fn a_timer_that_waits_for_tables_stays_before_the_later_ones() {
     let mut keys = rooms();
     keys.context.stores_tables = false;
-    keys.room("a", Do::All(vec![Do::After(0, say("timer").into()); 10])).unwrap();
-    keys.execute(&args_of(commands::wake(&entity::key::<Room>("a")))).unwrap();
-    assert!(keys.datum("a").due_at() > Some(keys.context.wall));
+    keys.context.wall = HOUR;
+    let timers = vec![Do::After(0, say("timer").into()), Do::After(0, Do::End.into())];
+    keys.room("a", Do::All(timers)).unwrap();
+    let wake = args_of(commands::wake(&entity::key::<Room>("a")));
+    for _ in 0..10 {
+        let due = keys.datum("a").due_at();
+        keys.context.wall += 10_000;
+        keys.execute(&wake).unwrap();
+        // An older replica gives up a timer whose due time has not changed for a minute.
+        assert_ne!(keys.datum("a").due_at(), due);
+        let timers = StoredEntity::without_tables(keys.datum("a")).unwrap().timers;
+        assert_eq!(Vec::from_iter(timers.iter().map(|it| it.delivery.failures)), [0, 0]);
+    }
+    keys.context.stores_tables = true;
+    assert_eq!(keys.execute(&wake).unwrap().into_parts().unwrap().len(), 2);
+    assert!(keys.dead_letters().is_empty());
 }

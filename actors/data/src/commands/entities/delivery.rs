@@ -1,18 +1,19 @@
 //! Tries of stored messages, and the firing of timers.
 //!
 //! A failure is counted in the write that postpones the message, so the tries are bounded whichever
-//! nodes make them. A postponed message delays only later ones to the same receiver.
+//! nodes make them. A postponed message delays only later ones to the same receiver. A timer that this
+//! node declines delays all later timers of its entity.
 
 use super::{
     arity_error,
     dead_letters::bury,
-    handling::{HandlingResult, Incoming, handle, is_known, load, span_of_write, store},
+    handling::{HandlingResult, Incoming, handle, load, span_of_write, store},
 };
 use crate::{
     commands::execution::{CommandResult, Execution, Stop},
     entity::{
-        self, BACKOFF, BodyForm, DeadLetter, DeliveryKind, DeliveryOutcome, DeliveryReport,
-        END_TIMER, HandlerRefusal, RefusalCause, SpanId,
+        self, BACKOFF, BodyForm, DeadLetter, Decline, DeliveryKind, DeliveryOutcome,
+        DeliveryReport, END_TIMER, HandlerRefusal, RefusalCause, SpanId,
         observer::{ObservedMessage, held_until},
     },
     frame::Frame,
@@ -32,14 +33,46 @@ const UPGRADE_PAUSE: u64 = 5_000;
 /// Errors are cut to this many characters, because a panic message can have any length.
 const REASON_CHARS_MAX: usize = 1_000;
 
-/// Runs a stored message. Any error counts as its refusal. With `is_forced`, so does the lack of
-/// a handler.
+/// How a command treats a message that this node's program cannot handle.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum TryMode {
+    /// The node declines it.
+    Tentative,
+    /// An undecodable message fails. One that needs a newer program is still declined.
+    Final,
+    /// Either kind fails.
+    Forced,
+}
+
+impl TryMode {
+    pub(super) fn of(options: &[Bytes]) -> TryMode {
+        match (options.contains(&entity::FORCE), options.contains(&entity::FINAL)) {
+            (true, _) => TryMode::Forced,
+            (false, true) => TryMode::Final,
+            (false, false) => TryMode::Tentative,
+        }
+    }
+}
+
+fn would_fail(refusal: &HandlerRefusal) -> Stop {
+    Decline::WouldFail(shortened(&refusal.text).into()).into_error().into()
+}
+
+pub(super) fn is_decline(stop: &Stop) -> bool {
+    match stop {
+        Stop::Error(error) => Decline::parse(error).is_some(),
+        stop => *stop == Stop::Unsupported,
+    }
+}
+
+/// Runs a stored message. Any error counts as its refusal.
 pub(super) fn try_message(
     exec: &mut Execution,
     receiver: Result<Rc<StoredEntity>, Stop>,
     incoming: &Incoming<'_>,
-    is_forced: bool,
+    mode: TryMode,
 ) -> Result<HandlingResult, Stop> {
+    let is_forced = mode == TryMode::Forced;
     match receiver.and_then(|entity| handle(exec, &entity, incoming)) {
         Err(Stop::Error(text)) => Ok(Err(HandlerRefusal { text, cause: RefusalCause::Failure })),
         Err(Stop::Unsupported) if is_forced => {
@@ -51,6 +84,9 @@ pub(super) fn try_message(
         Ok(Err(refusal)) if refusal.cause == RefusalCause::UnknownName => {
             let refusal = HandlerRefusal { cause: RefusalCause::Permanent, ..refusal };
             if is_forced { Ok(Err(refusal)) } else { Err(Stop::Unsupported) }
+        }
+        Ok(Err(it)) if it.cause == RefusalCause::Undecodable && mode == TryMode::Tentative => {
+            Err(would_fail(&it))
         }
         // Until all nodes have the extended encoding, no message can be postponed.
         Ok(Err(refusal)) if awaits_upgrade(&refusal) && !exec.context().extends_entities => {
@@ -112,7 +148,7 @@ pub(super) fn reply(exec: &Execution, reports: Vec<Frame>) -> Frame {
 }
 
 pub(super) fn wake(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
-    let [_, key, force @ ..] = args else { return Err(arity_error(args).into()) };
+    let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
     let mut reports = Vec::new();
     // A dropped table and a postponed timer count as progress, or the outbox would back off.
     let mut progress = None;
@@ -123,23 +159,13 @@ pub(super) fn wake(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         progress = Some(Frame::Nil);
     }
     // A failure ends the command, because it may have taken a second.
-    let may_continue =
-        |last: &DeliveryReport| last.outcome == DeliveryOutcome::Handled || last.awaits_upgrade();
+    let may_continue = |last: &DeliveryReport| last.outcome == DeliveryOutcome::Handled;
     while reports.len() < TIMERS_PER_WAKE && reports.last().is_none_or(may_continue) {
         let mut entity = Rc::unwrap_or_clone(load(exec, key)?);
         if !reports.is_empty() && entity.changed_row_bytes() >= ROW_BYTES_PER_WAKE {
             break;
         }
-        let can_fire = |timer: &Timer| {
-            !force.is_empty() || timer.name == END_TIMER || is_known(exec, key, &timer.message)
-        };
-        let due = entity.timers.iter().enumerate().filter(|(_, timer)| timer.at <= exec.wall());
-        let Some((index, timer)) = due.min_by_key(|(_, timer)| (!can_fire(timer), timer.at)) else {
-            break;
-        };
-        if !can_fire(timer) && !reports.is_empty() {
-            break;
-        }
+        let Some((index, _)) = entity.next_timer(exec.wall()) else { break };
         let timer = entity.timers.remove(index);
         if let Some(at) = held_until(exec.wall(), || ObservedMessage::timer(key, &timer)) {
             entity.timers.push(Timer { at, ..timer });
@@ -147,8 +173,10 @@ pub(super) fn wake(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
             store(exec, key, entity)?;
             continue;
         }
-        match fire(exec, key, entity, timer, !force.is_empty()) {
-            Err(Stop::Unsupported) if !reports.is_empty() => break,
+        // The other nodes have declined only the first timer.
+        let mode = if reports.is_empty() { TryMode::of(options) } else { TryMode::Tentative };
+        match fire(exec, key, entity, timer, mode) {
+            Err(stop) if is_decline(&stop) && (!reports.is_empty() || progress.is_some()) => break,
             report => reports.push(report?),
         }
     }
@@ -161,7 +189,7 @@ fn fire(
     key: &Bytes,
     mut entity: StoredEntity,
     mut timer: Timer,
-    is_forced: bool,
+    mode: TryMode,
 ) -> Result<DeliveryReport, Stop> {
     let (now, delivery) = (exec.wall(), timer.delivery);
     let (to, message, body) = (key.clone(), timer.message.clone(), timer.body.clone());
@@ -183,7 +211,7 @@ fn fire(
         receiver.timers.push(Timer { at, delivery, ..timer.clone() });
     }
     let incoming = stored_message(&outgoing, None);
-    let refusal = match try_message(exec, Ok(Rc::new(receiver)), &incoming, is_forced)? {
+    let refusal = match try_message(exec, Ok(Rc::new(receiver)), &incoming, mode)? {
         Ok((next, _)) => {
             store(exec, key, next.unwrap_or(entity))?;
             return Ok(DeliveryReport { outcome: DeliveryOutcome::Handled, letter });
@@ -191,9 +219,14 @@ fn fire(
         Err(refusal) => refusal,
     };
     letter.reason = shortened(&refusal.text);
+    if awaits_upgrade(&refusal) && mode == TryMode::Tentative {
+        return Err(would_fail(&refusal));
+    }
     if let Some(pause) = backoff(exec, delivery, &refusal) {
+        // A waiting timer gets a new due time too, but an earlier one, so that it stays the first.
+        let at = if awaits_upgrade(&refusal) { timer.at.saturating_sub(1) } else { now + pause };
         timer.delivery.failures += u64::from(!awaits_upgrade(&refusal));
-        entity.timers.push(Timer { at: now + pause, ..timer });
+        entity.timers.push(Timer { at, ..timer });
         if entity.size_above(exec.value_bytes_max()).is_none() {
             store(exec, key, entity)?;
             return Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter });

@@ -133,7 +133,8 @@ pub(super) fn handle(
         }
         Err(HandlingError::Newer) => {
             message.figures.note_unreadable(handling.now, format!("version {}", entity.version));
-            return Err(Stop::Unsupported);
+            let text = entity::unknown_message(key, incoming.message, entities).into();
+            return Ok(Err(HandlerRefusal { text, cause: RefusalCause::UnknownName }));
         }
         Err(HandlingError::Slow) => return Err(Stop::Standalone),
         Err(HandlingError::Refused(refusal)) => {

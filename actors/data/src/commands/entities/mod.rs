@@ -13,9 +13,9 @@ mod topics;
 
 use super::arity_error;
 use crate::commands::execution::Stop;
-use crate::entity::RefusalCause;
 use crate::entity::subscriptions::CONSUME;
 use crate::entity::topics::{MESSAGES, PUBLISH, is_topic};
+use crate::entity::{Decline, HandlerRefusal, RefusalCause};
 use crate::types::stream::Stream;
 use crate::{
     commands::{
@@ -90,12 +90,7 @@ fn ask(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         let incoming =
             Incoming { key, message, body, form: *form, span: *span, failures: None, asker: None };
         let entity = load(exec, key)?;
-        let (next, reply) = handle(exec, &entity, &incoming)?.map_err(|refusal| {
-            // A coordinator passes the message on. The caller's node reports the cause.
-            let is_passed_on =
-                refusal.cause == RefusalCause::UnknownName && exec.database().is_err();
-            if is_passed_on { Stop::Unsupported } else { refusal.text.into() }
-        })?;
+        let (next, reply) = handle(exec, &entity, &incoming)?.map_err(|it| stop_at(exec, it))?;
         drop(entity);
         if let Some(next) = next {
             store(exec, key, next)?;
@@ -108,6 +103,18 @@ fn ask(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         idempotency::remember(exec, &first.key, id, &messages, &reply)?;
     }
     Ok(Frame::Bulk(reply))
+}
+
+/// Ends a client's command at a refusal. Only a transaction declines a message, because the caller's
+/// node then asks the other nodes. A coordinator leaves the message to the next replica or the caller.
+fn stop_at(exec: &Execution, HandlerRefusal { text, cause }: HandlerRefusal) -> Stop {
+    match (cause, exec.database().is_ok()) {
+        (RefusalCause::UnknownName, false) => Stop::Unsupported,
+        (RefusalCause::Undecodable, false) => Stop::Standalone,
+        (RefusalCause::UnknownName, true) => Decline::NewerValue(text).into_error().into(),
+        (RefusalCause::Undecodable, true) => Decline::WouldFail(text).into_error().into(),
+        _ => text.into(),
+    }
 }
 
 fn delete(exec: &mut Execution, args: &[Bytes]) -> CommandResult {

@@ -8,7 +8,8 @@ use super::{
 };
 use super::{
     delivery::{
-        awaits_upgrade, backoff, describe, give_up, reply, shortened, stored_message, try_message,
+        TryMode, awaits_upgrade, backoff, describe, give_up, is_decline, reply, shortened,
+        stored_message, try_message,
     },
     topics::append,
 };
@@ -53,18 +54,26 @@ const ANSWER_PAUSE: u64 = 200;
 #[derive(Clone, Copy)]
 struct Options {
     limit: usize,
-    is_forced: bool,
+    mode: TryMode,
     is_declared: bool,
 }
 
 pub(super) fn deliver(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
     let limit = options.iter().find_map(|it| usize::try_from(integer(it)?).ok()).unwrap_or(1);
-    let is_forced = options.contains(&entity::FORCE);
-    let options = Options { limit, is_forced, is_declared: options.contains(&entity::DECLARED) };
-    let mut blocked = BTreeSet::new();
-    let mut tries = (0..SELECTIONS_MAX).map(|_| deliver_batch(exec, key, options, &mut blocked));
-    tries.find(|result| *result != Err(Stop::Unsupported)).unwrap_or(Err(Stop::Unsupported))
+    let mode = TryMode::of(options);
+    // The other nodes have declined only the first message to each receiver.
+    let limit = if mode == TryMode::Forced { 1 } else { limit };
+    let options = Options { limit, mode, is_declared: options.contains(&entity::DECLARED) };
+    let (mut blocked, mut decline) = (BTreeSet::new(), Stop::Unsupported);
+    for _ in 0..SELECTIONS_MAX {
+        match deliver_batch(exec, key, options, &mut blocked) {
+            Err(Stop::Unsupported) => {}
+            Err(stop) if is_decline(&stop) => decline = stop,
+            result => return result,
+        }
+    }
+    Err(decline)
 }
 
 fn need_receivers<'a>(
@@ -104,19 +113,21 @@ fn read_receivers(
 fn deliver_batch(
     exec: &mut Execution,
     key: &Bytes,
-    Options { limit, is_forced, is_declared }: Options,
+    Options { limit, mode, is_declared }: Options,
     blocked: &mut BTreeSet<Bytes>,
 ) -> CommandResult {
     let sender = Rc::unwrap_or_clone(load(exec, key)?);
     let mut positions = select(exec, key, &sender, limit, blocked);
     if is_declared {
         // The caller has asked the replicas of the declared receivers only.
-        positions.truncate(count_read(exec, &sender, &positions).max(usize::from(!is_forced)));
+        let count_min = usize::from(mode != TryMode::Forced);
+        positions.truncate(count_read(exec, &sender, &positions).max(count_min));
     }
     positions.truncate(read_receivers(exec, &sender, &positions)?);
-    let mut batch = Batch { key, sender, is_forced, served: BTreeSet::new(), bytes: 0 };
+    let mut batch = Batch { key, sender, mode, served: BTreeSet::new(), bytes: 0 };
     let began = (exec.context().entities.waiter() != Waiter::Unlimited).then(Instant::now);
     let (mut reports, mut removed) = (Vec::new(), 0);
+    let mut decline = Stop::Unsupported;
     for position in positions {
         let index = position - removed;
         let to = batch.sender.outbox.get(index).map(|it| it.to.clone());
@@ -136,6 +147,10 @@ fn deliver_batch(
                 stays
             }
             Err(Stop::Unsupported) => true,
+            Err(stop) if is_decline(&stop) => {
+                decline = stop;
+                true
+            }
             Err(stop) => return Err(stop),
         };
         removed += usize::from(!stays);
@@ -147,7 +162,7 @@ fn deliver_batch(
     if !reports.is_empty() {
         store(exec, key, batch.sender)?;
     } else if !blocked.is_empty() {
-        return Err(Stop::Unsupported);
+        return Err(decline);
     }
     Ok(reply(exec, reports))
 }
@@ -189,7 +204,7 @@ fn select(
 struct Batch<'a> {
     key: &'a Bytes,
     sender: StoredEntity,
-    is_forced: bool,
+    mode: TryMode,
     /// The entities that have handled a message.
     served: BTreeSet<Bytes>,
     bytes: usize,
@@ -244,7 +259,7 @@ impl Batch<'_> {
             if to == self.key { Ok(Rc::new(self.sender.clone())) } else { load(exec, to) };
         self.bytes += receiver.as_ref().map_or(0, |it| it.state.len());
         let incoming = stored_message(outgoing, Some(self.key));
-        let result = try_message(exec, receiver, &incoming, self.is_forced)?;
+        let result = try_message(exec, receiver, &incoming, self.mode)?;
         if let Ok((Some(next), _)) = &result {
             self.bytes += next.changed_row_bytes();
         }

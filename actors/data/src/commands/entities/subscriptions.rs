@@ -6,7 +6,8 @@
 use super::{
     arity_error,
     delivery::{
-        awaits_upgrade, backoff, describe, give_up, reply, shortened, stored_message, try_message,
+        TryMode, awaits_upgrade, backoff, describe, give_up, is_decline, reply, shortened,
+        stored_message, try_message,
     },
     handling::{is_known, load, store},
     outbox::{BYTES_MAX, TIME_MAX},
@@ -31,7 +32,7 @@ use std::time::Instant;
 const OUTBOX_MAX: usize = 1_024;
 
 pub(super) fn consume(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
-    let [_, key, topic, expected, page, force @ ..] = args else {
+    let [_, key, topic, expected, page, options @ ..] = args else {
         return Err(arity_error(args).into());
     };
     let page = TopicPage::read_from(page.clone().into()).ok_or(SYNTAX)?;
@@ -39,8 +40,9 @@ pub(super) fn consume(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let cursor = stored.as_ref().and_then(Cursor::of).filter(|it| it.pack() == *expected);
     let Some((timer, cursor)) = stored.zip(cursor) else { return Ok(reply(exec, Vec::new())) };
     // Without a handler, every message would become a dead letter. The topic keeps them instead.
-    let is_forced = !force.is_empty() && is_known(exec, key, &timer.message);
-    let mut subscriber = Subscriber { key, timer, is_forced };
+    let has_handler = is_known(exec, key, &timer.message);
+    let mode = if has_handler { TryMode::of(options) } else { TryMode::Tentative };
+    let mut subscriber = Subscriber { key, timer, mode };
     let began = (exec.context().entities.waiter() != Waiter::Unlimited).then(Instant::now);
     let mut reports = Vec::new();
     for event in TopicEvent::all(page, cursor.position) {
@@ -61,9 +63,11 @@ pub(super) fn consume(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
             break;
         }
         let report = match subscriber.handle(exec, &entity, &event) {
-            Err(Stop::Unsupported) if !reports.is_empty() => break,
+            Err(stop) if is_decline(&stop) && !reports.is_empty() => break,
             report => report?,
         };
+        // The other nodes have declined only the first message.
+        subscriber.mode = TryMode::Tentative;
         let is_handled = report.outcome == DeliveryOutcome::Handled;
         reports.push(report.into_frame());
         if !is_handled || began.is_some_and(|began| began.elapsed() >= TIME_MAX) {
@@ -83,7 +87,7 @@ struct Subscriber<'a> {
     key: &'a Bytes,
     /// The subscription, as this command has read or written it last.
     timer: Timer,
-    is_forced: bool,
+    mode: TryMode,
 }
 
 impl Subscriber<'_> {
@@ -112,7 +116,7 @@ impl Subscriber<'_> {
         };
         let receiver = Ok(with_timer(entity, &advanced).into());
         let incoming = stored_message(&outgoing, None);
-        let refusal = match try_message(exec, receiver, &incoming, self.is_forced)? {
+        let refusal = match try_message(exec, receiver, &incoming, self.mode)? {
             Ok((next, _)) => {
                 store(exec, self.key, next.unwrap_or_else(|| with_timer(entity, &advanced)))?;
                 self.timer = advanced;
