@@ -105,14 +105,21 @@ impl Backlogs {
 
     fn find_warnings<'a>(
         &self,
-        nodes: impl Iterator<Item = Option<&'a EntityStatus>>,
+        nodes: impl Iterator<Item = Option<&'a EntityStatus>> + Clone,
     ) -> Vec<String> {
-        let (missing, known) = names_without_worker(nodes);
+        let (missing, known) = names_without_worker(nodes.clone());
         let mut warnings = Vec::from_iter(missing.iter().map(|name| {
             format!(
                 "jobs named {name:?} wait, and no running node has a function of that name; register \
                  one with `job` (registered: {:?})",
                 Vec::from_iter(&known)
+            )
+        }));
+        let awaited = BTreeSet::from_iter(nodes.flatten().flat_map(|status| &status.awaited));
+        warnings.extend(awaited.into_iter().map(|message| {
+            format!(
+                "stored messages of type {message:?} wait, and no running node can handle them; \
+                 start a program that can within an hour"
             )
         }));
         for (name, jobs) in self.jobs.iter().filter(|(name, _)| !missing.contains(name.as_str())) {

@@ -37,6 +37,9 @@ pub struct EntityStatus {
     /// By `TYPE/MESSAGE`, the field, variant or version that the node's program has recently lacked.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub unreadable: BTreeMap<String, String>,
+    /// The stored messages that no running node can handle, each as `TYPE/MESSAGE`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub awaited: Vec<String>,
     /// By name, the jobs that wait in this replica, or for which the node has a function.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub job_figures: BTreeMap<String, JobFigures>,
@@ -70,6 +73,7 @@ impl EntityStatus {
             dead_letters: count(DEAD_LETTERS).await.unwrap_or(0),
             quarantined: count(QUARANTINE).await.unwrap_or(0),
             unreadable: unreadable(state.settings.entities),
+            awaited: state.node.metrics.awaited_messages.current().into_keys().collect(),
         }
     }
 }
