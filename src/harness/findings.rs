@@ -39,6 +39,8 @@ pub(super) struct Checks {
     pub(super) job_names: Vec<String>,
     pub(super) allows_panics: bool,
     pub(super) allows_dead_letters: bool,
+    /// The work that waited for a program at the end of the run.
+    pub(super) awaited: Vec<String>,
 }
 
 /// Why a run has failed.
@@ -122,6 +124,9 @@ impl Checks {
                 [&span.message, &span.from, &span.to],
                 &span.reason,
             ));
+        }
+        if !self.awaited.is_empty() {
+            return Err(RunFinding::new("work waits for another program", self.awaited.join("\n")));
         }
         let mut at_end = self.at_end.iter().filter(|_| has_ended);
         at_end.try_for_each(|condition| evaluate("at the end, the condition", condition, &entities))

@@ -244,7 +244,11 @@ impl Scenario {
 
     pub(super) fn settle(&mut self) -> Result<(), RunFinding> {
         self.sim.heal_and_settle()?;
-        Ok(self.sim.settle_entities(self.time_limit)?)
+        self.sim.settle_entities(self.time_limit)?;
+        if !self.checks.allows_dead_letters {
+            self.checks.awaited = self.sim.awaited_work()?;
+        }
+        Ok(())
     }
 
     fn check_actor_names(&self) -> Result<(), RunFinding> {

@@ -226,7 +226,8 @@ impl Simulation {
         self
     }
 
-    /// Lets messages, timers and jobs become dead letters without failing the test.
+    /// Lets messages, timers and jobs become dead letters, or wait for a program that no node runs,
+    /// without failing the test.
     pub fn allow_dead_letters(mut self) -> Simulation {
         self.checks.allows_dead_letters = true;
         self

@@ -36,6 +36,7 @@
 //! - Clients reach a node without a network.
 //! - All nodes share the logger of the process.
 
+mod awaited;
 mod backend;
 mod beside;
 mod clients;

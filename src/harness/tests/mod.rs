@@ -4,6 +4,7 @@ mod carriers;
 mod deploys;
 mod handlers;
 mod jobs;
+mod leftovers;
 mod mistakes;
 mod observations;
 mod shop;
