@@ -98,6 +98,35 @@ fn status_names_the_field_that_a_program_lacks() {
     cluster.until("status", |text| text.contains(line));
 }
 
+#[derive(Default, Serialize, Deserialize)]
+struct Shop;
+
+impl Handle<Visit> for Shop {
+    type Reply = ();
+    fn handle(&mut self, _: Visit, cx: &mut Cx<Self>) {
+        cx.send::<New, _>("a", Pay);
+    }
+}
+
+entity!(Shop as "shop": Visit);
+
+#[test]
+fn status_names_a_stored_message_until_its_program_runs() {
+    let cluster = LocalNodes::configure(&[1], "replicas = 1");
+    let node = open(&cluster).with::<Shop>().with::<Old>().join(1).unwrap();
+    runtime().block_on(node.get::<Shop>("a").ask(Visit)).unwrap();
+    let warning = "stored messages of type \"user/Pay\" wait, and no running node can handle them";
+    cluster.until("status", |text| text.contains(warning));
+    drop(node);
+
+    let node = open(&cluster).with::<Shop>().with::<New>().join(1).unwrap();
+    crate::support::until("the message arrives", || {
+        cluster.client("1").ask("EXISTS user/a") == ":1"
+    });
+    assert_eq!(runtime().block_on(node.get::<New>("a").ask(Pay)), Ok(20));
+    cluster.until("status", |text| !text.contains(warning));
+}
+
 /// Declares a version of a cart. Its message `$put` has these fields, and is also its reply.
 macro_rules! cart {
     ($cart:ident, $put:ident { $($field:ident: $kind:ty),+ }) => {

@@ -26,6 +26,7 @@ use std::{
 use support::{LocalNodes, runtime, until};
 
 mod deliveries;
+mod deploys;
 mod edited_types;
 mod events;
 #[path = "../../actors/tests/fixtures/entities.rs"]
@@ -40,10 +41,15 @@ mod references;
 mod remote_actors;
 mod remote_supervision;
 mod ring_changes;
+#[path = "../seeds/mod.rs"]
+mod seeds;
 mod subscriptions;
 mod supervision;
 #[path = "../support/mod.rs"]
 mod support;
+#[path = "../../actors/tests/fixtures/versions.rs"]
+#[allow(dead_code, reason = "the simulations deploy the other versions")]
+mod versions;
 
 const IDS: [u32; 5] = [5554, 5556, 5558, 5560, 5562];
 /// The environment variable that gives a child process its node id.
