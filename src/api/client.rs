@@ -178,7 +178,7 @@ impl RemoteCluster {
             match call_while_alive(&self.cluster, (&node, &mut client), args, Duration::ZERO).await
             {
                 Ok(RespReply::Error(text)) if ErrorCode::Loading.matches(&text) => {}
-                // A transaction runs at the client's node, which may not know the entity's type.
+                // A node of release 0.6.0 or earlier does not delegate a transaction that it cannot run.
                 Ok(RespReply::Error(text)) if text == UNKNOWN_AT_NODE => {
                     refusal = Some(text);
                 }

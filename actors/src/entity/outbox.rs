@@ -7,6 +7,7 @@
 //! receiver, and the write that handles a timer also removes it.
 
 mod calls;
+mod declined;
 mod delegation;
 mod deliveries;
 mod due_queue;
@@ -19,6 +20,7 @@ mod schedule;
 mod subscriptions;
 mod tickets;
 mod turns;
+mod waits;
 
 pub(crate) use calls::PeerCalls;
 pub(crate) use delegation::Delegation;
@@ -39,20 +41,21 @@ use crate::{
 };
 use actix::Recipient;
 use bytes::Bytes;
+use declined::DeclinedWork;
 use deliveries::RunningDeliveries;
 use due_queue::DueWork;
 use futures::future::join4;
 use offers::{JobOffer, JobOffers};
 use simpledynamo_data::{
-    entity::{self, Decline, DueParts, EntityTypes, FINAL, FORCE, NextMessages, jobs},
+    entity::{self, Decline, DueParts, EntityTypes, heads, jobs},
     frame::Frame,
-    operation::{Command, Context, Expiry, TypedCommand},
-    value::database::Database,
+    operation::{Command, Context, Expiry},
+    value::{Datum, database::Database},
 };
 use simpledynamo_protocol::{
     clients::interests::WorkersByName,
     execution::Body,
-    message::{delegations::EntityCommand, deliveries::DeliveryProgress},
+    message::{DataFormat, deliveries::DeliveryProgress},
     outcome::Outcome,
 };
 use simpledynamo_protocol::{record::Key, ring::NodeId, time::WallMillis};
@@ -63,6 +66,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 use turns::Turns;
+use waits::{Queue, Waits};
 
 /// The first backoff after a failure. It doubles up to [`PAUSE_MAX`].
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
@@ -73,8 +77,6 @@ const SLEEP_MAX: Duration = Duration::from_secs(1);
 const YIELD_AFTER: usize = 256;
 /// Milliseconds after which timers that keep firing must let a due message pass.
 const STARVED_AFTER: WallMillis = 1_000;
-/// How long a message waits for a program that can handle it, before it becomes a dead letter.
-const UNKNOWN_MESSAGE_WAIT: Duration = Duration::from_secs(3_600);
 
 pub(crate) struct Outbox {
     pub(crate) me: NodeId,
@@ -93,6 +95,7 @@ pub(crate) struct Outbox {
     pub(crate) peers: PeerStatuses,
     pub(crate) forwarded: PeerCalls<Option<DeliveryProgress>>,
     pub(crate) delegation: Delegation,
+    pub(crate) waits: RefCell<Waits>,
     pub(crate) running: RunningDeliveries,
 }
 
@@ -101,8 +104,6 @@ pub(crate) struct Outbox {
 struct Turn {
     /// The entity's due time.
     at: WallMillis,
-    /// Whether a message that no node can handle becomes a dead letter.
-    is_forced: bool,
     /// Whether another node, or this one before its start, has left the work undone. The message
     /// may have stopped that node.
     is_suspect: bool,
@@ -160,6 +161,7 @@ impl Outbox {
                 } else {
                     if work.is_none() {
                         self.metrics.awaited_messages.forget(&key);
+                        self.waits.borrow_mut().end(&key);
                     }
                     turns.borrow_mut().update(&key, work);
                 }
@@ -215,7 +217,7 @@ impl Outbox {
         turn: &mut Turn,
         turns: &RefCell<Turns>,
     ) -> Option<DeliveryProgress> {
-        use DeliveryProgress::{Made, UnknownMessage};
+        use DeliveryProgress::Made;
         self.metrics.outbox_retries.add(usize::from(turn.previous.is_some()));
         // The rank in the ring counts here. A message may be the cause of a suspicion.
         if !self.replicas.is_first(key) {
@@ -229,32 +231,31 @@ impl Outbox {
             return Some(Made);
         }
         // An outdated record costs only time, because the commands read the entity themselves.
-        let record = self.store.send(LocalGet { key: key.clone() }).await.ok().flatten();
-        let due = record.as_ref().map(|it| DueParts::of(&it.datum, self.clock.now().wall));
+        let record = self.stored(key).await;
+        let due = record.as_ref().map(|it| DueParts::of(it, self.clock.now().wall));
         let DueParts { receivers, has_timer } = due.unwrap_or_default();
         let stored = deliveries::stored_keys(key, &receivers);
         if deliveries::first_receiver(&stored).is_some_and(|to| !turns.borrow_mut().admit(key, to))
         {
             return None;
         }
-        let messages = match receivers.is_empty() {
-            true => DeliveryProgress::NothingDue,
-            false => {
-                self.with_barrier(key, async || self.deliver(key, &receivers, turn).await).await
+        let messages = match record.filter(|_| !receivers.is_empty()) {
+            None => DeliveryProgress::NothingDue,
+            Some(record) => {
+                let deliver = async || self.deliver(key, &record, &receivers, turn).await;
+                self.with_barrier(key, deliver).await
             }
         };
         if timers.is_none() && has_timer {
             timers = Some(self.wake(key, *turn).await);
         }
-        if let Some(record) = record.filter(|_| timers.max(Some(messages)) == Some(UnknownMessage))
-        {
-            let next = NextMessages::of(Database::of(key).1, &record.datum, self.clock.now().wall);
-            let outgoing = next.outgoing.into_iter().filter(|_| messages == UnknownMessage);
-            let timer = next.timer.filter(|_| timers == Some(UnknownMessage));
-            self.metrics.awaited_messages.note(key, outgoing.chain(timer));
-        }
         let timers = timers.unwrap_or(messages);
         Some(if messages == Made || timers == Made { Made } else { messages.max(timers) })
+    }
+
+    /// An entity as this replica has it.
+    async fn stored(&self, key: &Key) -> Option<Datum> {
+        Some(self.store.send(LocalGet { key: key.clone() }).await.ok()??.datum)
     }
 
     /// Runs a step, and repeats it once if it finds nothing. This replica stores a write before a
@@ -296,21 +297,37 @@ impl Outbox {
 
     async fn wake(&self, key: &Key, turn: Turn) -> DeliveryProgress {
         let command = entity::wake(&Key::from(Database::of(key).1));
+        let Command::Call(call) = &command else { return DeliveryProgress::NothingDue };
+        let args = || call.args().unwrap_or_default();
         let context = self.context(turn);
-        // The key's coordinator would not know that the turn is suspect.
-        let is_in_doubt = context.entities.waiter() == entity::Waiter::ThreadInDoubt;
-        let is_declined = turn.previous == Some(DeliveryProgress::UnknownMessage);
-        if !(is_in_doubt || is_declined || self.entities == EntityTypes::NONE) {
-            let executor = Executor::new(&self.transactions, context);
-            let reply = executor.execute_on_key(key, command.clone());
+        // The key's coordinator would not know that the turn is suspect. One of an older release
+        // would skip a timer that it cannot fire.
+        let needs_transaction = context.entities.waiter() == entity::Waiter::ThreadInDoubt
+            || self.entities == EntityTypes::NONE
+            || self.peers.has_older(DataFormat::Delegation);
+        let is_declined = turn.previous == Some(DeliveryProgress::UnknownMessage)
+            || self.delegation.is_recent(key);
+        if !is_declined {
+            let reply = async {
+                match needs_transaction {
+                    true => self.transact(key, &[], args(), turn).await,
+                    false => {
+                        let executor = Executor::new(&self.transactions, context);
+                        executor.execute_on_key(key, command.clone()).await
+                    }
+                }
+            };
             let progress = self.run_step(key, reply).await.0;
             if progress != DeliveryProgress::UnknownMessage {
                 return progress;
             }
         }
-        let Command::Call(call) = command else { return DeliveryProgress::NothingDue };
-        let args = call.args().unwrap_or_default();
-        self.run_step(key, self.transact_anywhere(key, &[], args, turn)).await.0
+        let stored = self.stored(key).await;
+        let head = stored.and_then(|it| heads::of_timers(Database::of(key).1, &it, context.wall));
+        let heads = Vec::from_iter(head);
+        let work =
+            DeclinedWork { entity: key, queue: Queue::Timers, heads, args: args(), others: &[] };
+        self.run_declined(work, turn).await
     }
 
     /// Runs a command on the entity at `key`, in a transaction that also declares the `others`.
@@ -323,36 +340,6 @@ impl Outbox {
         let body =
             Body::Call { args: args.into(), database, keys: declared(key, others).collect() };
         Executor::new(&self.transactions, self.context(turn)).execute(body.into()).await
-    }
-
-    /// Like [`Outbox::transact`], at the first node that does not decline the command. A message
-    /// fails for its type only after all nodes have just declined it.
-    async fn transact_anywhere(
-        &self,
-        key: &Key,
-        others: &[Key],
-        args: Vec<Bytes>,
-        turn: Turn,
-    ) -> Outcome {
-        let run = async |args: Vec<Bytes>| {
-            let reply = self.transact(key, others, args.clone(), turn).await?;
-            if Decline::of(&reply).is_none() {
-                return Ok(reply);
-            }
-            let command = Command::Call(TypedCommand::new(&args, 0));
-            let keys = declared(key, others).collect();
-            let command = EntityCommand { keys, command, is_suspect: turn.is_suspect };
-            Executor::new(&self.transactions, self.context(turn))
-                .or_delegate(Ok(reply), command)
-                .await
-        };
-        let with = |option| [&args[..], &[option]].concat();
-        let reply = run(args.clone()).await?;
-        match Decline::of(&reply) {
-            Some(Decline::WouldFail(_)) => run(with(FINAL)).await,
-            Some(_) if turn.is_forced => self.transact(key, others, with(FORCE), turn).await,
-            _ => Ok(reply),
-        }
     }
 }
 

@@ -30,7 +30,16 @@ const QUEUE_FULL: Refusal = Refusal::new(
     "BUSY - not applied: too many messages wait for a node with another program, try again",
 );
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// A caller waits for the message, and gets its refusal.
+    Client,
+    /// The outbox has the message, and repeats it after any error.
+    Stored,
+}
+
 pub(crate) struct DelegationRequest {
+    pub(crate) origin: Origin,
     pub(crate) command: EntityCommand,
     /// This node's decline.
     pub(crate) decline: Decline,
@@ -72,7 +81,12 @@ impl Executor {
 
     /// Has the other nodes try a transaction if `outcome`, which it has had here, is a [`Decline`].
     /// The reply is a decline again if no node can run it.
-    pub(crate) async fn or_delegate(&self, outcome: Outcome, command: EntityCommand) -> Outcome {
+    pub(crate) async fn or_delegate(
+        &self,
+        outcome: Outcome,
+        command: EntityCommand,
+        origin: Origin,
+    ) -> Outcome {
         let decline = outcome.as_ref().ok().and_then(Decline::of);
         let queue = self.node.delegator.0.as_ref().filter(|_| !is_broken(Rule::AnyNodeRuns));
         let Some((decline, queue)) = decline.zip(queue) else { return outcome };
@@ -81,10 +95,12 @@ impl Executor {
         }
         let (keys, is_read) = (command.keys.clone(), command.command.is_read());
         let (reply, end) = oneshot::channel();
-        queue.try_send(DelegationRequest { command, decline, reply }).map_err(|it| match it {
-            TrySendError::Full(_) => CommandError::from(QUEUE_FULL),
-            TrySendError::Closed(_) => errors::STOPPING.into(),
-        })?;
+        queue.try_send(DelegationRequest { origin, command, decline, reply }).map_err(
+            |it| match it {
+                TrySendError::Full(_) => CommandError::from(QUEUE_FULL),
+                TrySendError::Closed(_) => errors::STOPPING.into(),
+            },
+        )?;
         let outcome = certain(is_read, end.await.unwrap_or(Err(ABANDONED)));
         keys.iter().filter(|_| !is_read).for_each(|key| self.caller.written(key));
         outcome

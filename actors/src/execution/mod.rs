@@ -16,8 +16,8 @@ mod single_key;
 
 pub use caller::Caller;
 pub use connection::{CONCURRENT_WINDOW, CommandState, Connection};
-pub(crate) use delegation::DelegationRequest;
 pub use delegation::Delegator;
+pub(crate) use delegation::{DelegationRequest, Origin};
 pub use guard::StartGuard;
 pub use multi_key::{KEYS_IN_FLIGHT, too_long};
 

@@ -1,7 +1,9 @@
 //! Single-key commands: one request to the router. A command that meets a locked key waits, and one
 //! that its coordinator cannot execute continues as a transaction.
 
-use super::{Executor, batch::GroupOptions, certain, delegation::has_handler, listing_request};
+use super::{
+    Executor, Origin, batch::GroupOptions, certain, delegation::has_handler, listing_request,
+};
 use crate::{
     flow::{ClientSpans, CommandTrace, delivery::observer},
     messages::{Completed, Verdict, errors},
@@ -186,7 +188,11 @@ impl Executor {
         let outcome = certain(command.is_read(), result).map(|it| self.committed(&continued, it));
         let Some(keys) = keys else { return self.record_spans(command, outcome) };
         let transaction = EntityCommand { keys, command: command.clone(), is_suspect: false };
-        self.end_messages(key, command, self.or_delegate(outcome, transaction).await)
+        self.end_messages(
+            key,
+            command,
+            self.or_delegate(outcome, transaction, Origin::Client).await,
+        )
     }
 
     /// Executes a write to entities or a topic in one transaction with the check of a token. The
@@ -218,7 +224,11 @@ impl Executor {
             .await
             .pop();
         let outcome = result.unwrap_or(Err(ABANDONED)).map(|it| self.committed(&guarded, it));
-        self.end_messages(key, command, self.or_delegate(outcome, transaction).await)
+        self.end_messages(
+            key,
+            command,
+            self.or_delegate(outcome, transaction, Origin::Client).await,
+        )
     }
 
     /// Ends a client's messages. A decline that is left is that of all nodes, and so a refusal.

@@ -256,6 +256,7 @@ impl Node {
             peers: self.state.peers.clone(),
             forwarded: PeerCalls::new(self.bridge.sender(), self.first_rpc(callers::OUTBOX)),
             delegation: Delegation::new(self.bridge.sender(), self.first_rpc(callers::DELEGATION)),
+            waits: Default::default(),
             running: Default::default(),
         }
     }

@@ -2,12 +2,12 @@
 
 use crate::{
     deploy_scenes::{self as scenes, ask, book, deploy, deploy_canary, start},
-    versions::{self, Step, Version, added_option, made_optional, old},
+    versions::{self, Step, Tick, Version, added_option, made_optional, old},
 };
 use simpledynamo_actors::{
-    entity::EntityTypes,
+    entity::{self, Entity, EntityTypes, to_json},
     harness::{
-        Config, Failure, Faults, Sim,
+        Cluster, Config, Failure, Faults, Sim,
         events::on,
         message::delegations::{Delegate, Delegated},
         ms,
@@ -15,6 +15,7 @@ use simpledynamo_actors::{
     },
     settings::Replication,
 };
+use simpledynamo_data::types::StoredEntity;
 use simpledynamo_protocol::{checker::history::Outcome, ring::NodeId};
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ type New = added_option::Ledger;
 type Play = fn(&Case, Config, bool) -> Result<u64, Failure>;
 
 const MINUTE: Duration = Duration::from_secs(60);
-const EDITS: [Play; 8] = {
+const EDITS: [Play; 9] = {
     use {scenes::play, versions::*};
     [
         play::<added_variant::Ledger>,
@@ -33,6 +34,7 @@ const EDITS: [Play; 8] = {
         play::<renamed::Ledger>,
         play::<widened::Ledger>,
         play::<raised::Ledger>,
+        play::<combined::Ledger>,
     ]
 };
 
@@ -91,9 +93,7 @@ fn a_canary_that_is_no_replica_does_the_work_that_only_it_can_read() {
 #[test]
 fn the_first_program_of_a_cluster_does_the_work_of_replicas_without_one() -> Result<(), Failure> {
     let mut t = Config { has_front_end: true, ..Config::new(1) }.start();
-    t.set_new_types(
-        EntityTypes::new([<New as simpledynamo_actors::entity::Entity>::entity_type()]).unwrap(),
-    );
+    t.set_new_types(EntityTypes::new([New::entity_type()]).unwrap());
     let [_, caller] = deploy_canary(&mut t, "a")?;
     ask::<New>(&mut t, caller, "a", Step::Subscribe)?;
     cause_all_work::<New>(&mut t, caller)?;
@@ -121,6 +121,46 @@ fn a_later_timer_waits_for_one_that_no_node_can_fire() {
 }
 
 #[test]
+fn a_stream_to_another_receiver_does_not_starve_a_message_for_the_canary() -> Result<(), Failure> {
+    let mut t = start::<New>(Config::new(1));
+    let [canary, caller] = deploy_canary(&mut t, "a")?;
+    let replicas = t.holders("ledger/a")?;
+    let names = (0..1_000).map(|number| number.to_string());
+    let mut names =
+        names.filter(|it| t.ring().replicas_of(format!("ledger/{it}").as_bytes()) == replicas);
+    let [newer, busy] = [(); 2].map(|()| names.next().unwrap());
+    ask::<New>(&mut t, canary, &newer, Step::Mark)?;
+    for round in 0..400 {
+        let to = if round == 20 { newer.clone() } else { busy.clone() };
+        t.submit(
+            replicas[0],
+            "ledger/a",
+            old::Ledger::ask("a", Step::Send { to, is_ask: false }).1,
+        );
+        t.advance(ms(2))?;
+    }
+    // The next turn must not find the stream at its end.
+    let stored = t.stored(replicas[0], &format!("ledger/{newer}")).unwrap();
+    let state = StoredEntity::without_tables(&stored.datum).unwrap().state;
+    assert!(to_json(&state, 1_000).unwrap().contains(r#""received": {"a": 1}"#));
+    assert_eq!(book(&mut t, caller, &newer)?.faults, 0);
+    Ok(())
+}
+
+#[test]
+fn a_message_is_not_refused_while_a_silent_node_is_unsuspected() -> Result<(), Failure> {
+    let mut t = start::<New>(Config::new(1));
+    let [canary, caller] = deploy_canary(&mut t, "a")?;
+    // The requests are lost, while the probes are answered.
+    t.link(caller, canary).only::<Delegate>().drop_first(6);
+    let (key, tick) = entity::ask::<New, _>("a", &Tick(1)).unwrap();
+    t.submit(caller, &key.to_string(), tick);
+    t.advance(ms(20_000))?;
+    assert_eq!(book(&mut t, caller, "a")?.half_fired.len(), 1, "{}", last_error(&t));
+    Ok(())
+}
+
+#[test]
 #[ignore = "long tier"]
 fn stored_messages_wait_an_hour_for_their_program() -> Result<(), Failure> {
     type New = versions::added_variant::Ledger;
@@ -131,17 +171,21 @@ fn stored_messages_wait_an_hour_for_their_program() -> Result<(), Failure> {
     t.every_link(|link| _ = link.only::<Delegate>().optional().drop(1.0));
     ask::<New>(&mut t, canary, "a", Step::Send { to: "a".to_owned(), is_ask: false })?;
     ask::<New>(&mut t, canary, "a", Step::Publish)?;
-    ask::<New>(&mut t, canary, "a", Step::SetTimers { millis: 1_000 })?;
+    ask::<New>(&mut t, canary, "t", Step::SetTimers { millis: 1_000 })?;
     deploy(&mut t, canary, false);
     t.heal();
-    t.advance(59 * MINUTE)?;
+    for _ in 0..59 {
+        // Other messages of the entity must not restart the hour.
+        ask::<old::Ledger>(&mut t, caller, "t", Step::Send { to: "b".to_owned(), is_ask: false })?;
+        t.advance(MINUTE)?;
+    }
     assert_eq!(t.dead_letters(), []);
     assert_eq!(awaited(&mut t)?, ["ledger/Do", "ledger/Heard", "ledger/Tick"]);
     t.advance(3 * MINUTE)?;
     let mut dead = Vec::from_iter(t.dead_letters().into_iter().map(|it| it.message));
     dead.sort();
     assert_eq!(dead, ["Do", "Heard", "Tick"]);
-    assert_eq!((book(&mut t, caller, "a")?.fired, awaited(&mut t)?), (1, Vec::new()));
+    assert_eq!((book(&mut t, caller, "t")?.fired, awaited(&mut t)?), (1, Vec::new()));
     Ok(())
 }
 
@@ -194,20 +238,20 @@ fn a_lost_response_is_repeated_and_a_lost_node_leaves_the_outcome_unknown() -> R
     Ok(())
 }
 
-/// Sixteen seeds cover each edit with both strategies. `FROM` and `COUNT` select other seeds.
+/// Eighteen seeds cover each version with both strategies. `FROM` and `COUNT` select other seeds.
 #[test]
 #[ignore = "long tier"]
 fn a_deploy_under_faults_only_delays_messages() {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse().ok());
     let from = number("FROM").unwrap_or(0);
-    let count = number("COUNT").unwrap_or(crate::seeds::by_scale(16, 480));
+    let count = number("COUNT").unwrap_or(crate::seeds::by_scale(18, 360));
     let mut delegated = 0;
     for (seed, done) in (from..from + count).zip(1_u64..) {
-        let replication = [Replication::Quorum, Replication::Chain][(seed / 8 % 2) as usize];
+        let replication = [Replication::Quorum, Replication::Chain][(seed % 2) as usize];
         let case = Case::draw(seed).replicated(replication);
-        let result = EDITS[(seed % 8) as usize](&case, case.config(), seed.is_multiple_of(3));
+        let result = EDITS[(seed % 9) as usize](&case, case.config(), seed % 5 < 2);
         delegated += result.unwrap_or_else(|it| panic!("FROM={seed} COUNT=1: {it}\n{case}"));
-        if done.is_multiple_of(16) || done == count {
+        if done.is_multiple_of(18) || done == count {
             println!("{done} seeds: {delegated} requests for another program");
         }
     }

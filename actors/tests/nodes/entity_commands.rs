@@ -12,10 +12,11 @@ use simpledynamo_data::{
     commands::execution::{Execution, Stop},
     entity::{
         self as commands, DEAD_LETTERS, DeadLetter, Decline, DeliveryKind, EntitySnapshot, FINAL,
-        FORCE,
+        FORCE, heads,
     },
     frame::Frame,
     operation::{Command, Context},
+    types::StoredEntity,
     value::{Datum, Key, database::Database},
 };
 use std::{
@@ -302,6 +303,28 @@ fn a_state_above_its_limit_makes_a_dead_letter() {
     keys.run_until(HOUR);
     assert!(keys.dead_letters()[0].reason.contains("limits.value_bytes"));
     assert_eq!(keys.notes("b")[1], "later");
+}
+
+#[test]
+fn a_forced_try_spares_a_message_that_the_other_nodes_have_not_declined() {
+    let mut keys = Keys::new();
+    for work in [send("b", note("first")), send("b", note("second"))] {
+        keys.ask("a", Do::After(0, note("timer").into())).unwrap();
+        keys.ask("a", work).unwrap();
+    }
+    keys.context.entities = EntityTypes::NONE;
+    let key = entity::key::<Probe>("a");
+    let (stored, now) = (keys.stored[&key].0.clone(), keys.context.wall);
+    let timer = Vec::from_iter(heads::of_timers(&key, &stored, now));
+    let wake = [args_of(commands::wake(&key)), vec![heads::option(&timer), FORCE]].concat();
+    let message = heads::option(&heads::of_outbox(&stored, now, 64));
+    let deliver = [&commands::deliver(&key)[..], &[message, FORCE]].concat();
+    // Two replicas end the same wait.
+    for command in [&wake, &wake, &deliver, &deliver] {
+        let _ = keys.execute(command);
+    }
+    let entity = StoredEntity::without_tables(&keys.stored[&key].0).unwrap();
+    assert_eq!((keys.dead_letters().len(), entity.timers.len(), entity.outbox.len()), (2, 1, 1));
 }
 
 #[test]

@@ -6,8 +6,8 @@ use crate::{
 };
 use bytes::Bytes;
 
-/// `TOKEN_KEY TOKEN COMMAND KEY [ARGUMENT …]`. Only the writer's node executes it, so the other
-/// nodes need not know it.
+/// `TOKEN_KEY TOKEN COMMAND KEY [ARGUMENT …]`. No coordinator executes it, so the nodes
+/// of older releases need not know it.
 pub(crate) const FENCED: &str = "entity|fenced";
 
 /// The error of a write whose token is no longer in the token key.

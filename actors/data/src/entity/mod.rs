@@ -16,6 +16,8 @@ mod dead_letter;
 mod decline;
 #[doc(hidden)]
 pub mod fencing;
+#[doc(hidden)]
+pub mod heads;
 pub(crate) mod invocation;
 pub mod jobs;
 pub mod observer;
@@ -82,9 +84,9 @@ pub(crate) const EXISTS: &str = "entity|exists";
 pub(crate) const RETRY: &str = "entity|retry";
 /// `KEY LEASE REASON`: see [`jobs::bury`].
 pub(crate) const BURY: &str = "entity|bury";
-/// `KEY [FINAL | FORCE]`: fires the due timers, and drops expired idempotency tables; see [`wake`].
+/// `KEY [FINAL | FORCE] [HEADS]`: fires the due timers, and drops expired idempotency tables; see [`wake`].
 pub(crate) const WAKE: &str = "entity|wake";
-/// `KEY [FINAL | FORCE] [DECLARED] [LIMIT]`: delivers outgoing messages, by default one; see [`deliver`].
+/// `KEY [FINAL | FORCE] [HEADS] [DECLARED] [LIMIT]`: delivers outgoing messages; see [`deliver`].
 pub(crate) const DELIVER: &str = "entity|deliver";
 /// Reads an entity's state unless its version is `SEEN`. Arguments: `KEY [SEEN]`; see [`state`].
 pub const STATE: &str = "entity|state";
@@ -296,37 +298,6 @@ impl DueParts {
                 || entity.has_expired_table(now),
         }
     }
-}
-
-/// The messages that an entity's due work begins with, each as `TYPE/MESSAGE`.
-#[doc(hidden)]
-#[derive(Debug, Default)]
-pub struct NextMessages {
-    pub outgoing: Vec<String>,
-    pub timer: Option<String>,
-}
-
-impl NextMessages {
-    #[must_use]
-    pub fn of(key: &[u8], stored: &Datum, now: WallMillis) -> NextMessages {
-        let entity = StoredEntity::without_tables(stored).unwrap_or_default();
-        let due = entity.outbox_heads().filter(|(_, it)| it.not_before <= now);
-        let outgoing = due.filter(|(_, it)| !is_global(&it.to) && !is_sink(&it.to));
-        NextMessages {
-            outgoing: outgoing.map(|(_, it)| message_type(&it.to, &it.message)).collect(),
-            timer: entity.next_timer(now).map(|(_, timer)| match timer.name == END_TIMER {
-                true => message_type(key, &timer.name),
-                false => message_type(key, &timer.message),
-            }),
-        }
-    }
-}
-
-/// `TYPE/MESSAGE`, for a message to the entity at `key`.
-#[doc(hidden)]
-#[must_use]
-pub fn message_type(key: &[u8], message: &[u8]) -> String {
-    format!("{}/{}", names(key).unwrap_or_default().0, String::from_utf8_lossy(message))
 }
 
 /// The span of the next message in a stored entity's outbox. It changes when a delivery succeeds.

@@ -11,12 +11,12 @@ use super::{
 use crate::{
     bridge::BridgeSender,
     broken::{Rule, is_broken},
-    execution::{DelegationRequest, Executor},
+    execution::{DelegationRequest, Executor, Origin},
     flow::Cause,
     transaction::RecentKeys,
 };
 use simpledynamo_data::{
-    entity::{Decline, EntityTypes, invocations},
+    entity::{Decline, EntityTypes},
     frame::Frame,
     value::Key,
 };
@@ -36,10 +36,12 @@ use tokio::{
 
 /// A node that has been silent for this long does not count as running.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// How often all nodes are asked while a silent one may have the program.
+/// How often a client's command goes to the silent nodes that may have its program.
 const PASSES_MAX: u32 = 3;
 /// The commands on an entity have dry runs for this long after one has stayed unanswered.
 const SUSPECT_FOR: Duration = Duration::from_secs(60);
+/// For this long after a delegated command, the work of its entities is delegated at once.
+const RECENT_FOR: Duration = Duration::from_secs(5);
 
 const UNANSWERED: CommandError = CommandError::unknown(
     "UNKNOWN - the outcome is not known: a node with another program got the message, and did not answer",
@@ -54,6 +56,7 @@ pub(crate) struct Delegation {
     /// The incarnations whose programs have no entity type.
     without_entities: RefCell<BTreeMap<NodeId, u64>>,
     unanswered: RefCell<RecentKeys>,
+    recent: RefCell<RecentKeys>,
 }
 
 impl Delegation {
@@ -65,7 +68,14 @@ impl Delegation {
             last_run: RefCell::default(),
             without_entities: RefCell::default(),
             unanswered: RefCell::new(RecentKeys::new(SUSPECT_FOR)),
+            recent: RefCell::new(RecentKeys::new(RECENT_FOR)),
         }
+    }
+
+    /// Whether a command on the entity has just needed another node, so that its replicas would
+    /// probably decline the next one.
+    pub(super) fn is_recent(&self, key: &Key) -> bool {
+        self.recent.borrow().contains(key, Instant::now())
     }
 }
 
@@ -87,12 +97,13 @@ impl Outbox {
     ) {
         let capacity = Arc::new(Semaphore::new(RUNNING_MAX));
         while let Ok(permit) = capacity.clone().acquire_owned().await
-            && let Some(DelegationRequest { command, decline, reply }) = requests.recv().await
+            && let Some(DelegationRequest { origin, command, decline, reply }) =
+                requests.recv().await
         {
             let outbox = self.clone();
             tokio::task::spawn_local(async move {
                 if !reply.is_closed() {
-                    let _ = reply.send(outbox.ask_all_peers(&command, decline).await);
+                    let _ = reply.send(outbox.ask_all_peers(&command, origin, decline).await);
                 }
                 drop(permit);
             });
@@ -100,10 +111,17 @@ impl Outbox {
     }
 
     /// If all nodes decline, the reply is the decline of the one that got furthest.
-    async fn ask_all_peers(&self, command: &EntityCommand, mut decline: Decline) -> Outcome {
+    async fn ask_all_peers(
+        &self,
+        command: &EntityCommand,
+        origin: Origin,
+        mut decline: Decline,
+    ) -> Outcome {
         let mut nodes = self.peers_with_entities();
         let mut unavailable = None;
-        for pass in 0..PASSES_MAX {
+        // A stored message would keep its turn from other entities while it waits here.
+        let passes = if origin == Origin::Client { PASSES_MAX } else { 1 };
+        for pass in 0..passes {
             if pass > 0 {
                 sleep(self.replicas.stagger() * pass).await;
             }
@@ -116,7 +134,7 @@ impl Outbox {
                     PeerAnswer::Silent => silent.push(node),
                 }
             }
-            silent.retain(|node| self.may_have_program(*node, command, &decline));
+            silent.retain(|node| self.may_have_program(*node, origin, &decline));
             nodes = silent;
             if nodes.is_empty() {
                 return unavailable.map_or(Ok(Frame::Error(decline.into_error())), Err);
@@ -148,22 +166,21 @@ impl Outbox {
 
     /// Whether a failure must wait for a silent node. Without a sign of another program, a client's
     /// message is probably a mistake, and a dead node must not hide that.
-    fn may_have_program(&self, node: NodeId, command: &EntityCommand, decline: &Decline) -> bool {
+    fn may_have_program(&self, node: NodeId, origin: Origin, decline: &Decline) -> bool {
         let heard = self.peers.of(node).map_or(self.delegation.started, |peer| peer.heard);
-        let is_plausible = match decline {
-            Decline::UnknownMessage => false,
-            Decline::NewerValue(_) => true,
-            Decline::WouldFail(_) => invocations(&command.command).is_empty(),
-        };
-        let has_run = self.delegation.last_run.borrow().contains_key(&node);
-        heard.elapsed() < SILENCE_MAX && (is_plausible || has_run)
+        let has_sign = origin == Origin::Stored
+            || matches!(decline, Decline::NewerValue(_))
+            || self.delegation.last_run.borrow().contains_key(&node);
+        heard.elapsed() < SILENCE_MAX
+            && (has_sign || !self.replicas.suspected.borrow().contains(&node))
     }
 
     async fn ask_peer(&self, node: NodeId, command: &EntityCommand) -> PeerAnswer {
-        let Delegation { last_run, without_entities, unanswered, .. } = &self.delegation;
+        let Delegation { last_run, without_entities, unanswered, recent, .. } = &self.delegation;
         let Some(key) = command.keys.first() else { return PeerAnswer::Silent };
         // An older release would not answer, and a node's release is unknown before its status.
         if self.replicas.suspected.borrow().contains(&node) || self.peers.of(node).is_none() {
+            self.replicas.check(node);
             return PeerAnswer::Silent;
         }
         let ticket = match self.call_peer(node, key, None).await.response {
@@ -182,6 +199,7 @@ impl Outbox {
                 let reply = Frame::from(reply);
                 Decline::of(&reply).map(PeerAnswer::Declined).unwrap_or_else(|| {
                     last_run.borrow_mut().insert(node, Instant::now());
+                    recent.borrow_mut().insert(&command.keys, Instant::now());
                     PeerAnswer::Ended(Ok(reply))
                 })
             }

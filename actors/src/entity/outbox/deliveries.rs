@@ -3,7 +3,7 @@
 //! A delivery declares its receivers, so those to one receiver meet in the transaction queue and
 //! share a batch. Only a multicast finds its receivers itself, in growing batches of its own.
 
-use super::{DeliveryProgress, Outbox, Turn};
+use super::{DeliveryProgress, Outbox, Turn, declined::DeclinedWork, waits::Queue};
 use crate::{
     broken::{Rule, is_broken},
     execution::Executor,
@@ -12,9 +12,9 @@ use crate::{
 use bytes::Bytes;
 use futures::future::{FutureExt, LocalBoxFuture, Shared};
 use simpledynamo_data::{
-    entity::{self, DECLARED, jobs},
+    entity::{self, DECLARED, heads, jobs},
     operation::Command,
-    value::{Key, database::Database},
+    value::{Datum, Key, database::Database},
 };
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, time::Duration};
 use tokio::{sync::Semaphore, time::Instant};
@@ -95,30 +95,55 @@ fn declared_delivery(sender: &Key) -> Vec<Bytes> {
 }
 
 impl Outbox {
-    /// Delivers due messages of `sender`, which probably go to `receivers`.
+    /// Delivers due messages of `sender`. In its `record`, these go to `receivers`.
     pub(super) async fn deliver(
         self: &Rc<Self>,
         sender: &Key,
+        record: &Datum,
         receivers: &[Bytes],
         turn: &mut Turn,
     ) -> DeliveryProgress {
-        if receivers.len() > DECLARED_MAX {
+        use DeliveryProgress::{Made, UnknownMessage};
+        let keys = stored_keys(sender, receivers);
+        // The last turn has delivered messages, and yet not the first one. A stream of messages to
+        // other receivers would hide its decline.
+        let is_passed_over = turn.previous == Some(Made);
+        let is_declined = first_receiver(&keys).is_some_and(|it| self.delegation.is_recent(it));
+        let progress = match is_declined && !is_passed_over {
+            true => UnknownMessage,
+            false => self.deliver_at_replicas(sender, receivers.len(), &keys, turn).await,
+        };
+        if progress != UnknownMessage && !(progress == Made && is_passed_over) {
+            return progress;
+        }
+        let work = DeclinedWork {
+            entity: sender,
+            queue: Queue::Outbox,
+            heads: heads::of_outbox(record, self.clock.now().wall, DECLARED_MAX),
+            args: declared_delivery(sender),
+            others: &keys,
+        };
+        progress.min(self.run_declined(work, *turn).await)
+    }
+
+    /// `count` is the number of due receivers, and `receivers` has those that a delivery declares.
+    async fn deliver_at_replicas(
+        self: &Rc<Self>,
+        sender: &Key,
+        count: usize,
+        receivers: &[Key],
+        turn: &mut Turn,
+    ) -> DeliveryProgress {
+        if count > DECLARED_MAX {
             let progress = self.multicast(sender, *turn).await;
             if progress != DeliveryProgress::UnknownMessage {
                 return progress;
             }
         }
-        let receivers = stored_keys(sender, receivers);
-        match (self.route(sender, &receivers, turn).await, receivers.split_at_checked(1)) {
+        match (self.route(sender, receivers, turn).await, receivers.split_at_checked(1)) {
             // An unavailable receiver must not delay the messages before its own.
             (DeliveryProgress::Delayed, Some((first, [_, ..]))) => {
                 self.route(sender, first, turn).await
-            }
-            (DeliveryProgress::UnknownMessage, _) => {
-                let args = declared_delivery(sender);
-                self.run_step(sender, self.transact_anywhere(sender, &receivers, args, *turn))
-                    .await
-                    .0
             }
             (progress, _) => progress,
         }

@@ -4,7 +4,7 @@
 //! The schedule decides only about delays. A delivery is conditional on the stored cursor, so a
 //! needless or outdated one has no effect.
 
-use super::{DeliveryProgress, UNKNOWN_MESSAGE_WAIT, pause_after, replicas::rank};
+use super::{DeliveryProgress, pause_after, replicas::rank};
 use simpledynamo_data::{entity::subscriptions::Cursor, value::Key};
 use simpledynamo_protocol::ring::NodeId;
 use std::{
@@ -71,7 +71,6 @@ struct Subscriber {
 
 /// The wait of a subscriber that is not at its topic's end. A new cursor starts a new wait.
 struct Backlog {
-    since: Instant,
     next_try: Instant,
     turns: u32,
     result: Option<DeliveryProgress>,
@@ -94,7 +93,6 @@ pub(super) struct Delivery {
     pub(super) topic: Key,
     pub(super) entity: Key,
     pub(super) cursor: Cursor,
-    pub(super) is_forced: bool,
     pub(super) is_takeover: bool,
     /// The topic's last position when the delivery began.
     last: Option<u64>,
@@ -176,7 +174,7 @@ impl Schedule {
         } else if state.last.is_some() && subscriber.backlog.is_none() {
             let rank = rank(&subscriber.role.predecessors, &self.suspected);
             let next_try = now + subscriber.cursor.backoff() + self.stagger * rank;
-            subscriber.backlog = Some(Backlog { since: now, next_try, turns: 0, result: None });
+            subscriber.backlog = Some(Backlog { next_try, turns: 0, result: None });
         }
         if !self.delivering.contains(&(topic.clone(), entity.clone())) {
             self.deliveries.extend(subscriber.queued(topic, entity));
@@ -277,23 +275,21 @@ impl Schedule {
             if next.at > now || group.len() == GROUP_MAX || !group.first().is_none_or(fits) {
                 break;
             }
-            group.extend(self.begin_delivery(now));
+            group.extend(self.begin_delivery());
         }
         group
     }
 
-    fn begin_delivery(&mut self, now: Instant) -> Option<Delivery> {
+    fn begin_delivery(&mut self) -> Option<Delivery> {
         let QueuedDelivery { topic, entity, .. } = self.deliveries.pop_first()?;
         let state = self.topics.get(&topic)?;
         let subscriber = state.subscribers.get(&entity)?;
-        let backlog = subscriber.backlog.as_ref()?;
+        subscriber.backlog.as_ref()?;
         self.delivering.insert((topic.clone(), entity.clone()));
         Some(Delivery {
             topic,
             entity,
             cursor: subscriber.cursor,
-            is_forced: backlog.result == Some(DeliveryProgress::UnknownMessage)
-                && now >= backlog.since + UNKNOWN_MESSAGE_WAIT,
             is_takeover: !subscriber.role.predecessors.is_empty() || subscriber.role.is_recovered,
             last: state.last,
         })

@@ -5,15 +5,17 @@
 
 use super::{
     DeliveryProgress, Outbox, Turn,
+    declined::DeclinedWork,
     lags::LagMeter,
     schedule::{Delivery, Poll, Role, Schedule},
+    waits::Queue,
 };
-use crate::{execution::Executor, messages::LocalGet};
+use crate::execution::Executor;
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use simpledynamo_data::{
     entity::{
-        message_type,
+        heads::{self, Head},
         subscriptions::{consume, message_name},
         topics::{self, TopicPage},
     },
@@ -155,26 +157,32 @@ impl Outbox {
         delivery: Delivery,
         page: impl Future<Output = Outcome<PackedPage>>,
     ) -> (Delivery, DeliveryProgress) {
-        let Delivery { ref topic, ref entity, cursor, is_forced, is_takeover, .. } = delivery;
+        let Delivery { ref topic, ref entity, cursor, is_takeover, .. } = delivery;
         self.replicas.check_predecessors(entity);
         let page = page.await;
         if page.as_ref().is_ok_and(|page| page.last == cursor.position) {
             return (delivery, DeliveryProgress::NothingDue);
         }
-        let turn = Turn { is_forced, is_suspect: is_takeover, ..Turn::default() };
-        let command = async || {
-            let args = consume(Database::of(entity).1, topic, cursor, page.clone()?.bytes);
-            self.transact_anywhere(entity, &[], args, turn).await
+        let turn = Turn { is_suspect: is_takeover, ..Turn::default() };
+        let name = Database::of(entity).1;
+        let args = page.map(|page| consume(name, topic, cursor, page.bytes));
+        let step = async || {
+            let command = async { self.transact(entity, &[], args.clone()?, turn).await };
+            let progress = match args.is_ok() && self.delegation.is_recent(entity) {
+                true => DeliveryProgress::UnknownMessage,
+                false => self.run_step(entity, command).await.0,
+            };
+            let (DeliveryProgress::UnknownMessage, Ok(args)) = (progress, &args) else {
+                return progress;
+            };
+            let message = self.stored(entity).await.and_then(|it| message_name(&it, topic));
+            let message_type = message.map(|message| heads::message_type(name, &message));
+            let heads = vec![Head { span: cursor.span, message_type }];
+            let queue = Queue::Subscription(topic.clone());
+            let work = DeclinedWork { entity, queue, heads, args: args.clone(), others: &[] };
+            self.run_declined(work, turn).await
         };
-        let step = async || self.run_step(entity, command()).await.0;
         let progress = self.with_barrier(entity, step).await;
-        if progress == DeliveryProgress::UnknownMessage
-            && let Ok(Some(record)) = self.store.send(LocalGet { key: entity.clone() }).await
-        {
-            let message = message_name(&record.datum, topic);
-            let awaited = message.map(|name| message_type(Database::of(entity).1, &name));
-            self.metrics.awaited_messages.note(entity, awaited);
-        }
         (delivery, progress)
     }
 }

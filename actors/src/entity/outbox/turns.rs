@@ -1,7 +1,7 @@
 //! The turns of entities: when this node delivers an entity's outbox and fires its timers.
 
 use super::{
-    DeliveryProgress, Turn, UNKNOWN_MESSAGE_WAIT,
+    DeliveryProgress, Turn,
     due_queue::{DueQueue, DueWork, RetryTime},
     pause_after,
 };
@@ -30,8 +30,6 @@ pub(super) struct Turns {
     paused: BTreeMap<Key, OutboxBackoff>,
     /// The entities that have had a suspect turn, and have been due ever since.
     suspect: BTreeSet<Key>,
-    /// The same for a forced turn. Each message of a backlog would otherwise have its own wait.
-    forced: BTreeSet<Key>,
 }
 
 struct RunningTurn {
@@ -69,7 +67,6 @@ impl Turns {
         }
         if work.is_none() {
             self.suspect.remove(key);
-            self.forced.remove(key);
         }
         if !self.busy.contains_key(key) {
             self.enqueue(key);
@@ -91,14 +88,8 @@ impl Turns {
         self.busy.insert(key.clone(), RunningTurn { begun: work, is_for_timers, receiver: None });
         *self.count(is_for_timers) += 1;
         let last = self.paused.get(&key).map(|paused| paused.last);
-        if last == Some(DeliveryProgress::UnknownMessage)
-            && now >= work.waits_since + UNKNOWN_MESSAGE_WAIT
-        {
-            self.forced.insert(key.clone());
-        }
         let turn = Turn {
             at: work.at,
-            is_forced: self.forced.contains(&key),
             is_suspect: work.is_recovered || self.suspect.contains(&key),
             previous: last,
         };
@@ -251,23 +242,6 @@ mod tests {
             (1..admitted).for_each(|it| end(&mut turns, &name(it), now, DeliveryProgress::Delayed));
             assert!(turns.by_receiver.is_empty() && turns.busy.len() == 3);
         }
-    }
-
-    #[test]
-    fn a_backlog_of_unknown_messages_waits_only_once() {
-        let (mut turns, now) = (Turns::default(), Instant::now());
-        let later = now + UNKNOWN_MESSAGE_WAIT;
-        add(&mut turns, "a", 0, 0, now);
-        assert!(!turns.begin(now, STAGGER).unwrap().1.is_forced);
-        end(&mut turns, "a", now, DeliveryProgress::UnknownMessage);
-        for _ in 0..2 {
-            assert!(turns.begin(later, STAGGER).unwrap().1.is_forced);
-            end(&mut turns, "a", now, DeliveryProgress::Made);
-            add(&mut turns, "a", 0, 0, later);
-        }
-        turns.update(&Key::from("a"), None);
-        add(&mut turns, "a", 0, 0, later);
-        assert!(!turns.begin(later, STAGGER).unwrap().1.is_forced);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use crate::{
     commands::execution::{CommandResult, Execution, Stop},
     entity::{
         self, BACKOFF, BodyForm, DeadLetter, Decline, DeliveryKind, DeliveryOutcome,
-        DeliveryReport, END_TIMER, HandlerRefusal, RefusalCause, SpanId,
+        DeliveryReport, END_TIMER, HandlerRefusal, RefusalCause, SpanId, heads,
         observer::{ObservedMessage, held_until},
     },
     frame::Frame,
@@ -173,8 +173,8 @@ pub(super) fn wake(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
             store(exec, key, entity)?;
             continue;
         }
-        // The other nodes have declined only the first timer.
-        let mode = if reports.is_empty() { TryMode::of(options) } else { TryMode::Tentative };
+        let is_head = reports.is_empty() && heads::include(options, timer.delivery.span);
+        let mode = if is_head { TryMode::of(options) } else { TryMode::Tentative };
         match fire(exec, key, entity, timer, mode) {
             Err(stop) if is_decline(&stop) && (!reports.is_empty() || progress.is_some()) => break,
             report => reports.push(report?),

@@ -17,7 +17,7 @@ use crate::{
     commands::execution::{CommandResult, Execution, Stop},
     entity::{
         self, DeadLetter, DeliveryKind, DeliveryOutcome, DeliveryReport, HandlerRefusal,
-        RefusalCause, SpanId, jobs,
+        RefusalCause, SpanId, heads, jobs,
     },
     frame::Frame,
     types::entity::{DeliveryState, OutgoingMessage, StoredEntity},
@@ -52,10 +52,12 @@ const SELECTIONS_MAX: usize = 4;
 const ANSWER_PAUSE: u64 = 200;
 
 #[derive(Clone, Copy)]
-struct Options {
+struct Options<'a> {
     limit: usize,
     mode: TryMode,
     is_declared: bool,
+    /// The receivers whose messages the command leaves alone.
+    excluded: &'a BTreeSet<Bytes>,
 }
 
 pub(super) fn deliver(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
@@ -64,8 +66,17 @@ pub(super) fn deliver(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let mode = TryMode::of(options);
     // The other nodes have declined only the first message to each receiver.
     let limit = if mode == TryMode::Forced { 1 } else { limit };
-    let options = Options { limit, mode, is_declared: options.contains(&entity::DECLARED) };
-    let (mut blocked, mut decline) = (BTreeSet::new(), Stop::Unsupported);
+    let mut excluded = BTreeSet::new();
+    if heads::are_named(options) {
+        let sender = load(exec, key)?;
+        let others =
+            sender.outbox_heads().filter(|(_, it)| !heads::include(options, it.delivery.span));
+        excluded.extend(others.map(|(_, it)| it.to.clone()));
+    }
+    let is_declared = options.contains(&entity::DECLARED);
+    let options = Options { limit, mode, is_declared, excluded: &excluded };
+    let mut blocked = BTreeSet::new();
+    let mut decline = Stop::Unsupported;
     for _ in 0..SELECTIONS_MAX {
         match deliver_batch(exec, key, options, &mut blocked) {
             Err(Stop::Unsupported) => {}
@@ -113,11 +124,11 @@ fn read_receivers(
 fn deliver_batch(
     exec: &mut Execution,
     key: &Bytes,
-    Options { limit, mode, is_declared }: Options,
+    Options { limit, mode, is_declared, excluded }: Options<'_>,
     blocked: &mut BTreeSet<Bytes>,
 ) -> CommandResult {
     let sender = Rc::unwrap_or_clone(load(exec, key)?);
-    let mut positions = select(exec, key, &sender, limit, blocked);
+    let mut positions = select(exec, key, &sender, limit, (excluded, blocked));
     if is_declared {
         // The caller has asked the replicas of the declared receivers only.
         let count_min = usize::from(mode != TryMode::Forced);
@@ -174,9 +185,10 @@ fn select(
     key: &Bytes,
     sender: &StoredEntity,
     limit: usize,
-    blocked: &BTreeSet<Bytes>,
+    (excluded, blocked): (&BTreeSet<Bytes>, &BTreeSet<Bytes>),
 ) -> Vec<usize> {
-    let (mut positions, mut blocked, mut key_bytes) = (Vec::new(), BTreeSet::from_iter(blocked), 0);
+    let mut blocked = BTreeSet::from_iter(excluded.iter().chain(blocked));
+    let (mut positions, mut key_bytes) = (Vec::new(), 0);
     for (position, OutgoingMessage { to, message, not_before, delivery, .. }) in
         sender.outbox.iter().enumerate()
     {
@@ -195,7 +207,8 @@ fn select(
         }
     }
     if positions.is_empty() {
-        let due = sender.outbox_heads().find(|(_, it)| it.not_before <= exec.wall());
+        let mut heads = sender.outbox_heads().filter(|(_, it)| !excluded.contains(&it.to));
+        let due = heads.find(|(_, it)| it.not_before <= exec.wall());
         positions.extend(due.map(|(position, _)| position));
     }
     positions

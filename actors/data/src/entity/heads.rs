@@ -1,0 +1,66 @@
+//! Heads: the stored messages that are next in their queues, and hold up the others.
+//!
+//! Several nodes try a declined message, one after the other. Their commands name the heads by their
+//! spans, so that none takes another message for the one that the others have declined.
+
+use super::{END_TIMER, SpanId, is_global, is_sink, names};
+use crate::{
+    types::StoredEntity,
+    value::{Datum, WallMillis},
+};
+use bytes::Bytes;
+
+const OPTION: &[u8] = b"heads:";
+
+#[derive(Clone, Debug)]
+pub struct Head {
+    pub span: SpanId,
+    /// `TYPE/MESSAGE`. `None` for a job, a publication or a log line, which need no handler.
+    pub message_type: Option<String>,
+}
+
+/// `TYPE/MESSAGE`, for a message to the entity at `key`.
+#[must_use]
+pub fn message_type(key: &[u8], message: &[u8]) -> String {
+    format!("{}/{}", names(key).unwrap_or_default().0, String::from_utf8_lossy(message))
+}
+
+/// The first due message to each receiver, in the order of the outbox.
+#[must_use]
+pub fn of_outbox(stored: &Datum, now: WallMillis, count_max: usize) -> Vec<Head> {
+    let entity = StoredEntity::without_tables(stored).unwrap_or_default();
+    let due = entity.outbox_heads().filter(|(_, it)| it.not_before <= now).take(count_max);
+    let heads = due.map(|(_, it)| {
+        let has_handler = !is_global(&it.to) && !is_sink(&it.to);
+        let message_type = has_handler.then(|| message_type(&it.to, &it.message));
+        Head { span: it.delivery.span, message_type }
+    });
+    heads.collect()
+}
+
+/// The first due timer of the entity at `key`.
+#[must_use]
+pub fn of_timers(key: &[u8], stored: &Datum, now: WallMillis) -> Option<Head> {
+    let entity = StoredEntity::without_tables(stored)?;
+    let (_, timer) = entity.next_timer(now)?;
+    let message = if timer.name == END_TIMER { &timer.name } else { &timer.message };
+    Some(Head { span: timer.delivery.span, message_type: Some(message_type(key, message)) })
+}
+
+/// The argument that limits a delivery to the receivers of these heads, and that limits `FINAL` and
+/// `FORCE` to the heads themselves.
+#[must_use]
+pub fn option(heads: &[Head]) -> Bytes {
+    let spans = heads.iter().flat_map(|head| head.span.0.to_le_bytes());
+    OPTION.iter().copied().chain(spans).collect()
+}
+
+/// Whether a command with these options may begin with the message of this span.
+pub(crate) fn include(options: &[Bytes], span: SpanId) -> bool {
+    let spans = options.iter().find_map(|option| option.strip_prefix(OPTION));
+    spans.is_none_or(|spans| spans.as_chunks().0.contains(&span.0.to_le_bytes()))
+}
+
+pub(crate) fn are_named(options: &[Bytes]) -> bool {
+    options.iter().any(|option| option.starts_with(OPTION))
+}
