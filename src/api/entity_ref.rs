@@ -92,9 +92,11 @@ impl<E: Entity> EntityRef<E> {
     where
         E: Handle<M> + Takes<M>,
     {
-        let call = self.to_tell(&message).map(|tell| EncodedCall {
+        // The idempotency key may be that of another call's reference.
+        let body = entity::repeatable_body::<E, M>(&message).map_err(Failed::from);
+        let call = body.map(|body| EncodedCall {
             key: entity::key::<E>(&self.name),
-            tell,
+            tell: Tell { message: E::MESSAGE, body, once: self.once.clone() },
             within: self.within,
         });
         EntityCall::new(call)
@@ -124,11 +126,11 @@ impl<E: Entity> EntityRef<E> {
     where
         E: Takes<M>,
     {
-        Ok(Tell {
-            message: E::MESSAGE,
-            body: entity::body::<E, M>(message)?,
-            once: self.once.clone(),
-        })
+        let body = match self.once {
+            Some(_) => entity::repeatable_body::<E, M>(message)?,
+            None => entity::body::<E, M>(message)?,
+        };
+        Ok(Tell { message: E::MESSAGE, body, once: self.once.clone() })
     }
 
     /// Deletes the entity's state and timers, and returns whether it existed. Messages that it has

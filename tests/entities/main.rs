@@ -31,6 +31,7 @@ mod edited_types;
 mod events;
 #[path = "../../actors/tests/fixtures/entities.rs"]
 mod fixtures;
+mod idempotency;
 mod inspection;
 mod isolation;
 mod large_ring;

@@ -182,6 +182,12 @@ pub fn body<E: Takes<M>, M: Serialize>(message: &M) -> Result<Vec<u8>, Unwritabl
         .map_err(Unwritable)
 }
 
+/// Like [`body`], for a message that may be repeated by another version of its type.
+#[doc(hidden)]
+pub fn repeatable_body<E: Takes<M>, M: Serialize>(message: &M) -> Result<Vec<u8>, Unwritable> {
+    encoding::encode_with_digest(message, E::CHECK_DECODING, E::DECODE_WITHOUT).map_err(Unwritable)
+}
+
 fn to_command<E: Takes<M>, M: Serialize>(
     kind: InvocationKind,
     key: &str,
@@ -220,7 +226,7 @@ pub fn ask_once<E: Handle<M> + Takes<M>, M: Serialize>(
     message: &M,
     id: &str,
 ) -> Result<(Key, Command), Unwritable> {
-    let body = body::<E, M>(message)?;
+    let body = repeatable_body::<E, M>(message)?;
     let key = entity::key(E::NAME, key);
     let command = entity::command_once(&key, E::MESSAGE, &body, id.as_bytes());
     Ok((key, command))

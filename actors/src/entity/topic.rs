@@ -2,6 +2,7 @@
 
 use super::{
     NamedFormat, Unwritable, check_unchanged,
+    encoding::check_variants,
     message_types::{MessageTarget, RustType, declare_type},
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -68,6 +69,7 @@ impl<M: Serialize + DeserializeOwned> Topic<M> {
         let json = serde_json::to_string(message).map_err(|why| Unwritable(why.to_string()))?;
         let unreadable = |why| Unwritable(format!("its JSON cannot be read back: {why}"));
         let read = serde_json::from_str::<M>(&json).map_err(unreadable)?;
+        check_variants(message, &read, NamedFormat::Json).map_err(Unwritable)?;
         if json.contains("null") {
             check_unchanged(message, NamedFormat::Json, || Some(read)).map_err(Unwritable)?;
         }

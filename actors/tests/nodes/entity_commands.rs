@@ -2,6 +2,7 @@
 //! answers, timers, the end of an entity, and idempotency keys.
 
 mod idempotency;
+mod repetitions;
 mod subscriptions;
 mod tables;
 

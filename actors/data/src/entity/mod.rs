@@ -17,6 +17,8 @@ mod decline;
 #[doc(hidden)]
 pub mod fencing;
 #[doc(hidden)]
+pub mod field_digest;
+#[doc(hidden)]
 pub mod heads;
 pub(crate) mod invocation;
 pub mod jobs;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 const OLD_ID_CONFLICT: &str = "\": give each message its own id";
 
 /// Ends a value with a schema. Never occurs in UTF-8.
-pub const MAGIC: [u8; 2] = *b"S\xff";
+const MAGIC: [u8; 2] = *b"S\xff";
 
 /// Returns the value and its encoded schema, if it has one. The lengths tell this from a value that
 /// merely ends with another stored value, as an answer does.
@@ -18,6 +18,23 @@ pub fn split(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
         rest.split_at(rest.len().checked_sub(u32::from_le_bytes(*schema_length) as usize)?);
     let (value, length) = rest.split_last_chunk()?;
     (value.len() == u32::from_le_bytes(*length) as usize).then_some((value, schema))
+}
+
+/// The inverse of [`split`]. `None` if a part has 4 GiB or more.
+pub fn append_to(value: &mut Vec<u8>, schema: &[u8]) -> Option<()> {
+    let length = |bytes: &[u8]| u32::try_from(bytes.len()).ok().map(u32::to_le_bytes);
+    for part in [&length(value)?[..], schema, &length(schema)?, &MAGIC] {
+        value.extend_from_slice(part);
+    }
+    Some(())
+}
+
+/// Like [`append_to`], with a copy of the value.
+pub(crate) fn join(value: &[u8], schema: &[u8]) -> Option<Vec<u8>> {
+    let mut joined =
+        Vec::with_capacity(value.len() + schema.len() + 2 * size_of::<u32>() + MAGIC.len());
+    joined.extend_from_slice(value);
+    append_to(&mut joined, schema).map(|()| joined)
 }
 
 pub(crate) fn strip(body: &Bytes) -> Bytes {

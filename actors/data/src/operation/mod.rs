@@ -290,6 +290,9 @@ pub struct Context {
     /// Whether every node reads entities with idempotency tables.
     #[doc(hidden)]
     pub stores_idempotency_tables: bool,
+    /// Whether every node knows field digests, and the rows that stand for spilled records.
+    #[doc(hidden)]
+    pub stores_field_digests: bool,
     /// The size limit of a string or element in chunks. 0 until every node reads chunks.
     #[doc(hidden)]
     pub chunked_bytes_max: usize,
@@ -314,6 +317,7 @@ impl Context {
             compacts_outboxes: false,
             stores_tables: false,
             stores_idempotency_tables: false,
+            stores_field_digests: false,
             chunked_bytes_max: 0,
             micros: 0,
         }

@@ -43,11 +43,14 @@ pub enum DataFormat {
     IdempotencyTables,
     /// Commands on entities that run at any node whose program can. Stored data does not change.
     Delegation,
+    /// Idempotency records with field digests, which older versions ignore, and rows that stand for
+    /// spilled records.
+    FieldDigests,
 }
 
 impl DataFormat {
     /// The newest format that this version can read.
-    pub const NEWEST: DataFormat = DataFormat::Delegation;
+    pub const NEWEST: DataFormat = DataFormat::FieldDigests;
 
     /// The number in status reports and ring maps. A newer peer may report an unknown number.
     #[must_use]
@@ -68,7 +71,7 @@ impl DataFormat {
             Self::Multicast => DirectoryFormat(9),
             Self::Groups | Self::Runs => DirectoryFormat(10),
             Self::Tables | Self::Forwarding => DirectoryFormat(11),
-            Self::IdempotencyTables | Self::Delegation => DirectoryFormat(12),
+            Self::IdempotencyTables | Self::Delegation | Self::FieldDigests => DirectoryFormat(12),
         }
     }
 }
@@ -131,6 +134,7 @@ mod tests {
             Forwarding,
             IdempotencyTables,
             Delegation,
+            FieldDigests,
         ];
         // A new format does not compile until it has an arm here. Add it to `formats`, too.
         let numbers = |format| match format {
@@ -149,6 +153,7 @@ mod tests {
             Forwarding => (12, 11),
             IdempotencyTables => (13, 12),
             Delegation => (14, 12),
+            FieldDigests => (15, 12),
         };
         for format in formats {
             assert_eq!((format.wire(), format.directory().0), numbers(format), "{format:?}");

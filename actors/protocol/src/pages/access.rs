@@ -56,6 +56,7 @@ pub trait PageStore: Send + Sync {
             compacts_outboxes: self.data_format() >= DataFormat::Multicast.wire(),
             stores_tables: self.data_format() >= DataFormat::Tables.wire(),
             stores_idempotency_tables: self.data_format() >= DataFormat::IdempotencyTables.wire(),
+            stores_field_digests: self.data_format() >= DataFormat::FieldDigests.wire(),
             chunked_bytes_max: self.chunked_bytes_max(),
             ..context
         }

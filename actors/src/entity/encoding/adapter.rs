@@ -5,17 +5,21 @@
 
 use super::error::{DecodeError, Fault};
 use serde::de::{
-    DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess,
-    VariantAccess, Visitor,
+    DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error, IgnoredAny, MapAccess,
+    SeqAccess, VariantAccess, Visitor, value::BorrowedStrDeserializer,
 };
 use std::{cell::Cell, fmt};
 
 type Decoded<T> = Result<T, DecodeError>;
 
-/// Decodes MessagePack. Also returns the first field that the type has ignored.
-pub(super) fn read_message_pack<T: DeserializeOwned>(bytes: &[u8]) -> Decoded<(T, Option<&str>)> {
+/// Decodes MessagePack as if no struct had the field `omitted`. Also returns the first field that the
+/// type has ignored.
+pub(super) fn read_message_pack<'de, T: DeserializeOwned>(
+    bytes: &'de [u8],
+    omitted: &'de str,
+) -> Decoded<(T, Option<&'de str>)> {
     let mut input = rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
-    let notes = Notes { is_message_pack: true, ..Notes::default() };
+    let notes = Notes { is_message_pack: true, omitted, ..Notes::default() };
     let value = T::deserialize(Place { notes: &notes, field: "" }.adapt(&mut input));
     match (value, notes.ignored.get()) {
         (Ok(value), ignored) => Ok((value, ignored)),
@@ -41,6 +45,7 @@ pub(in crate::entity) fn read_json<T: DeserializeOwned>(json: &[u8]) -> Decoded<
 #[derive(Default)]
 struct Notes<'de> {
     is_message_pack: bool,
+    omitted: &'de str,
     /// The fault of the error that is passing through the format.
     fault: Cell<Fault>,
     last_string: Cell<&'de str>,
@@ -270,6 +275,16 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Adapter<'_, 'de, A> {
     type Error = DecodeError;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Decoded<Option<S::Value>> {
+        let omitted = self.place.notes.omitted;
+        if self.wanted == Wanted::Struct && !omitted.is_empty() {
+            while let Some(field) = self.inner.next_key().map_err(DecodeError::new)? {
+                if field != omitted {
+                    return seed.deserialize(BorrowedStrDeserializer::new(field)).map(Some);
+                }
+                self.inner.next_value::<IgnoredAny>().map_err(DecodeError::new)?;
+            }
+            return Ok(None);
+        }
         self.place.notes.last_string.take();
         let key = self.inner.next_key_seed(self.place.adapt(seed));
         if self.wanted == Wanted::Struct {

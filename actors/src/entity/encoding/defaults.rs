@@ -7,9 +7,7 @@
 //! depends only on the type and the schema, and is cached. That excludes a type that is read
 //! through another one, as with `#[serde(from)]`, which can compute a field from the others.
 
-use super::{
-    MARKER, StackLimit, decode_exactly, reader, schema, tracer::Trace, verdicts::Question,
-};
+use super::{MARKER, StackLimit, adapter, reader, schema, tracer::Trace, verdicts::Question};
 use serde::{Serialize, de::DeserializeOwned};
 use std::any::type_name;
 
@@ -19,17 +17,23 @@ const DECODED_BYTES_MAX: usize = 256 << 10;
 const TRIES_MIN: usize = 2;
 
 /// Decodes a stored value without the fields of this position and name. MessagePack has no positions,
-/// and is decoded whole.
+/// so only the name counts there.
 pub type DecodeWithout<T> = fn(&[u8], usize, &str) -> Option<T>;
 
 /// The [`DecodeWithout`] of a type.
 #[must_use]
 pub fn decode_without<T: DeserializeOwned>(bytes: &[u8], position: usize, name: &str) -> Option<T> {
-    if bytes.starts_with(MARKER) {
-        return decode_exactly(bytes).ok();
+    if let Some(named) = bytes.strip_prefix(MARKER) {
+        let (value, ignored) = adapter::read_message_pack(named, name).ok()?;
+        return ignored.is_none().then_some(value);
     }
     let (value, schema) = schema::split(bytes)?;
     reader::read(value, schema, Some((position, name)), StackLimit::NONE).ok()
+}
+
+/// The number of fields that are tried in a value of this many bytes.
+pub(super) fn tries_max(bytes: usize) -> usize {
+    TRIES_MIN.max(DECODED_BYTES_MAX / bytes.max(1))
 }
 
 /// Adds the list to the schema of a stored value, unless the list is empty.
@@ -38,7 +42,7 @@ pub(super) fn list<T: Serialize>(bytes: &mut Vec<u8>, trace: &Trace, decode: Dec
     let Some((value, _)) = parts.filter(|_| !trace.zero_fields.is_empty()) else { return };
     // A new field is usually the last one.
     let zeros = trace.zero_fields.iter().rev().copied();
-    let mut defaults = Vec::from_iter(zeros.take(TRIES_MIN.max(DECODED_BYTES_MAX / value.len())));
+    let mut defaults = Vec::from_iter(zeros.take(tries_max(value.len())));
     let shape = Question::new(("default", decode as usize, type_name::<T>(), trace.canonical()));
     // `None` if the value cannot be decoded without the field.
     let is_same_without = |position, name| {

@@ -8,12 +8,14 @@
 //! names. Older versions, and migrations that call postcard, ignore those trailing bytes.
 //!
 //! Writing takes three passes over a value: a trace, the encoding, and a check that it can be read.
-//! All other checks have [cached verdicts](verdicts).
+//! MessagePack takes a fourth, which compares [outlines](outline). All other checks have [cached verdicts](verdicts).
 
 mod adapter;
 mod defaults;
 mod error;
+mod hasher;
 mod json;
+mod outline;
 mod reader;
 mod scanner;
 mod schema;
@@ -27,6 +29,7 @@ pub(super) use adapter::read_json;
 pub use defaults::{DecodeWithout, decode_without};
 pub(super) use error::DecodeError;
 pub use json::to_json;
+pub(super) use outline::check_variants;
 pub use scanner::{NamedFormat, check_unchanged};
 pub(super) use stack::VALUE_STACK_BYTES;
 
@@ -115,7 +118,7 @@ fn take<T: DeserializeOwned>(bytes: &[u8], stack: StackLimit) -> Result<(T, bool
         let value = reader::read(value, schema, None, stack);
         return Ok((value.map_err(|why| NESTED_ERROR.take().unwrap_or(why))?, true));
     };
-    match adapter::read_message_pack(named)? {
+    match adapter::read_message_pack(named, "")? {
         (_, Some(field)) => Err(DecodeError::unknown("field", field)),
         (value, None) => Ok((value, true)),
     }
@@ -127,7 +130,7 @@ fn take_without_schema<T: DeserializeOwned>(
 ) -> Result<(T, bool), DecodeError> {
     NESTED_ERROR.take();
     if let Some(named) = bytes.strip_prefix(MARKER) {
-        return adapter::read_message_pack(named).map(|(value, _)| (value, true));
+        return adapter::read_message_pack(named, "").map(|(value, _)| (value, true));
     }
     let mut input = postcard::Deserializer::from_flavor(LimitedInput(Slice::new(bytes), stack));
     let value = T::deserialize(&mut input);
@@ -193,6 +196,19 @@ pub(super) fn encode_with_defaults<T: Serialize>(
     Ok(bytes)
 }
 
+/// Like [`encode_with_defaults`], for a message with an idempotency key. The schema ends with the
+/// message's field digest.
+pub(super) fn encode_with_digest<T: Serialize>(
+    message: &T,
+    check: DecodeCheck,
+    decode: DecodeWithout<T>,
+) -> Result<Vec<u8>, String> {
+    let bytes = encode_with_defaults(message, check, decode)?;
+    Ok(hasher::digest(message, &bytes, decode)
+        .and_then(|it| it.appended_to(&bytes))
+        .unwrap_or(bytes))
+}
+
 /// Like [`encode_with_defaults`], for the state that follows `old`. If that needed MessagePack, the
 /// new one probably does too, and then skips the passes that try postcard.
 pub(super) fn encode_state<T: Serialize + DeserializeOwned>(
@@ -204,12 +220,15 @@ pub(super) fn encode_state<T: Serialize + DeserializeOwned>(
     if !old.is_some_and(|old| old.starts_with(MARKER)) {
         return general();
     }
-    let Some(parts) = scanner::parts_of_named(state, NAMED_DEPTH_MAX) else { return general() };
+    let Some((parts, outlines)) = scanner::parts_of_named(state, NAMED_DEPTH_MAX) else {
+        return general();
+    };
     let question = Question::new(("named", check as usize, type_name::<T>(), parts));
     if question.verdict() == Some(true)
         && let Ok(mut bytes) = named(state)
         && schema::append(&mut bytes, &[], &[]).is_some()
-        && check(&bytes).is_ok()
+        && let Ok((read, _)) = take::<T>(&bytes, StackLimit::for_writing())
+        && outline::sum(&read, NamedFormat::MessagePack) == Some(outlines)
     {
         return Ok(bytes);
     }
@@ -241,7 +260,11 @@ pub(super) fn unchanged<T: Serialize>(
     decode: DecodeWithout<T>,
 ) -> Result<Vec<u8>, String> {
     if bytes.starts_with(MARKER) {
-        check_unchanged(value, NamedFormat::MessagePack, || decode(&bytes, 0, ""))?;
+        let read = decode(&bytes, 0, "");
+        if let Some(read) = &read {
+            check_variants(value, read, NamedFormat::MessagePack)?;
+        }
+        check_unchanged(value, NamedFormat::MessagePack, || read)?;
     }
     Ok(bytes)
 }

@@ -12,11 +12,16 @@ use serde::{
     Deserialize, Deserializer,
     de::{
         DeserializeOwned, DeserializeSeed, EnumAccess, IgnoredAny, MapAccess, SeqAccess,
-        VariantAccess, Visitor, value::BorrowedStrDeserializer,
+        VariantAccess, Visitor,
+        value::{BorrowedStrDeserializer, U32Deserializer},
     },
     forward_to_deserialize_any,
 };
-use std::{any::type_name, cell::RefCell, collections::BTreeSet};
+use std::{
+    any::type_name,
+    cell::{Cell, RefCell},
+    collections::BTreeSet,
+};
 
 /// A schema may be cyclic, and its values may be empty, so their depth and number are limited.
 pub(super) const DEPTH_MAX: usize = 256;
@@ -25,6 +30,18 @@ const VALUES_PER_BYTE_MAX: usize = 64;
 thread_local! {
     /// The paths of the structs and enums whose fields were read while a field was omitted.
     pub(super) static STRUCTS_READ: RefCell<BTreeSet<&'static str>> = const { RefCell::new(BTreeSet::new()) };
+    static HAS_FOUND_ALIAS: Cell<bool> = const { Cell::new(false) };
+}
+
+/// No field has this position. An omitted field with it names the variant whose enum is probed.
+const PROBE: usize = usize::MAX - 1;
+
+/// Whether the enum of the stored `variant`, or a struct before it, has more names than parts. An
+/// empty name probes all structs. `read_without` decodes the value without a field.
+pub(super) fn finds_alias(variant: &str, read_without: impl FnOnce(usize, &str)) -> bool {
+    HAS_FOUND_ALIAS.set(false);
+    read_without(PROBE, variant);
+    HAS_FOUND_ALIAS.get()
 }
 
 type Decoded<T> = Result<T, DecodeError>;
@@ -249,6 +266,7 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
     ) -> Decoded<V::Value> {
         if self.input.omitted.is_some() {
             STRUCTS_READ.with_borrow_mut(|types| types.insert(type_name::<V::Value>()));
+            HAS_FOUND_ALIAS.set(HAS_FOUND_ALIAS.get() || fields.len() > self.shape.parts.len());
         }
         let is_complete = self.input.omitted.is_none_or(|(at, name)| fields.get(at) != Some(&name));
         match self.shape.kind {
@@ -267,6 +285,23 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
             }
             _ => Err(self.mismatch("a struct")),
         }
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &str,
+        names: &'static [&'static str],
+        visitor: V,
+    ) -> Decoded<V::Value> {
+        let is_probed = |name| self.shape.parts.iter().any(|variant| variant.name == name);
+        if !self.input.omitted.is_some_and(|(at, name)| at == PROBE && is_probed(name)) {
+            return self.deserialize_any(visitor);
+        }
+        // The names include the aliases, so the last index is an invalid value if there is one.
+        let last = U32Deserializer::<DecodeError>::new(names.len().saturating_sub(1) as u32);
+        let has_alias = visitor.visit_enum(last).is_err_and(|why| why.would_misread);
+        HAS_FOUND_ALIAS.set(HAS_FOUND_ALIAS.get() || has_alias);
+        Err(malformed())
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Decoded<V::Value> {
@@ -331,7 +366,7 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
     }
 
     forward_to_deserialize_any! {
-        bool u128 i128 char str string bytes byte_buf seq tuple tuple_struct map enum identifier
+        bool u128 i128 char str string bytes byte_buf seq tuple tuple_struct map identifier
     }
 }
 

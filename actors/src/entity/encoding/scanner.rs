@@ -1,7 +1,10 @@
 //! Value scanner: a serializer that writes nothing, and finds the parts of a value that an encoding
 //! cannot represent.
 
-use super::stack::{StackLimit, TOO_DEEP};
+use super::{
+    outline::Outlines,
+    stack::{StackLimit, TOO_DEEP},
+};
 use serde::{Serialize, Serializer, ser};
 use std::{
     any::type_name,
@@ -51,7 +54,12 @@ pub fn check_unchanged<T: Serialize>(
 }
 
 /// The address and length of a name, which compare faster than its text.
-type NameAddress = (usize, usize);
+pub(super) type NameAddress = (usize, usize);
+
+#[inline]
+pub(super) fn address(name: &'static str) -> NameAddress {
+    (name.as_ptr().addr(), name.len())
+}
 
 pub(super) struct Scan {
     /// `None` for postcard.
@@ -66,6 +74,7 @@ pub(super) struct Scan {
     ambiguous_parts: Cell<usize>,
     /// The names of the types and variants, each with that of its field, if they are wanted.
     names: Option<RefCell<BTreeSet<[NameAddress; 2]>>>,
+    outlines: Option<Outlines>,
 }
 
 /// Fails only if the value nests too deeply.
@@ -76,16 +85,28 @@ pub(super) fn scan<T: Serialize + ?Sized>(
     Scan::new(format).of(value)
 }
 
-/// Summarizes the types and variants in a value, which decide whether postcard can read it. Returns
-/// `None` unless MessagePack certainly keeps the value.
+/// Adds the outlines of a value's parts to `outlines`.
+pub(super) fn outlines<T: Serialize>(
+    value: &T,
+    format: NamedFormat,
+    outlines: Outlines,
+) -> Option<Outlines> {
+    Scan { outlines: Some(outlines), ..Scan::new(Some(format)) }.of(value).ok()?.outlines
+}
+
+/// Summarizes the types and variants in a value, which decide whether postcard can read it. Also
+/// returns the sum of its outlines. Returns `None` if MessagePack may change or refuse the value.
 pub(super) fn parts_of_named<T: Serialize>(
     value: &T,
     depth_max: usize,
-) -> Option<impl Hash + use<T>> {
+) -> Option<(impl Hash + use<T>, u64)> {
     let names = Some(RefCell::default());
-    let scan = Scan { names, ..Scan::new(Some(NamedFormat::MessagePack)) }.of(value).ok()?;
+    let outlines = Some(Outlines::default());
+    let scan =
+        Scan { names, outlines, ..Scan::new(Some(NamedFormat::MessagePack)) }.of(value).ok()?;
     let is_kept = scan.ambiguous_parts.get() == 0 && scan.depth.get() <= depth_max;
-    is_kept.then(|| (scan.is_incomplete.get(), scan.names.map(RefCell::into_inner)))
+    let parts = (scan.is_incomplete.get(), scan.names.map(RefCell::into_inner));
+    is_kept.then_some((parts, scan.outlines?.sum.get()))
 }
 
 impl Scan {
@@ -98,11 +119,14 @@ impl Scan {
             depth: Cell::new(0),
             ambiguous_parts: Cell::new(0),
             names: None,
+            outlines: None,
         }
     }
 
+    /// A copy of this function could have its names at other addresses.
+    #[inline(never)]
     fn of<T: Serialize + ?Sized>(self, value: &T) -> Result<Scan, String> {
-        if value.serialize(Scanner { scan: &self, field: "", depth: 0, options: 0 }).is_err() {
+        if (Scanner { scan: &self, field: "", depth: 0, options: 0 }).part(value).is_err() {
             self.is_incomplete.set(true);
         }
         if self.is_too_deep.get() { Err(TOO_DEEP.to_owned()) } else { Ok(self) }
@@ -141,14 +165,34 @@ impl Scanner<'_> {
     #[inline]
     fn with_name(self, name: &'static str) -> Self {
         if let Some(names) = &self.scan.names {
-            names.borrow_mut().insert([self.field, name].map(|it| (it.as_ptr().addr(), it.len())));
+            names.borrow_mut().insert([self.field, name].map(address));
         }
         self
     }
 
     #[inline]
     fn part<T: Serialize + ?Sized>(self, value: &T) -> ScanResult {
-        value.serialize(self.with_name(type_name::<T>()))
+        let scanner = self.with_name(type_name::<T>());
+        match &self.scan.outlines {
+            Some(outlines) => outlines.of_part(type_name::<T>(), || value.serialize(scanner)),
+            None => value.serialize(scanner),
+        }
+    }
+
+    /// Adds a kind or a name to the outline of the current part.
+    #[inline]
+    fn outlined(self, name: &str) -> Self {
+        if let Some(outlines) = &self.scan.outlines {
+            outlines.note(name);
+        }
+        self
+    }
+
+    #[inline]
+    fn float(self, kind: &str, is_finite: bool) {
+        if self.outlined(kind).is_json() && !is_finite {
+            self.add_ambiguous(self.options + 1);
+        }
     }
 
     fn add_ambiguous(self, parts: usize) {
@@ -163,13 +207,18 @@ impl Scanner<'_> {
 /// Defines methods that ignore their arguments.
 macro_rules! leaves {
     ($($method:ident($($argument:ty),*)),+) => {
-        $(fn $method(self $(, _: $argument)*) -> ScanResult { Ok(()) })+
+        $(fn $method(self $(, _: $argument)*) -> ScanResult {
+            self.outlined(stringify!($method));
+            Ok(())
+        })+
     };
 }
 
 macro_rules! compounds {
     ($($method:ident($($argument:ty),*)),+) => {
-        $(fn $method(self $(, _: $argument)*) -> ScanResult<Self> { self.nested() })+
+        $(fn $method(self $(, _: $argument)*) -> ScanResult<Self> {
+            self.outlined(stringify!($method)).nested()
+        })+
     };
 }
 
@@ -188,79 +237,91 @@ impl Serializer for Scanner<'_> {
         serialize_bool(bool), serialize_char(char),
         serialize_i8(i8), serialize_i16(i16), serialize_i32(i32), serialize_i64(i64),
         serialize_u8(u8), serialize_u16(u16), serialize_u32(u32), serialize_u64(u64),
-        serialize_i128(i128), serialize_u128(u128), serialize_str(&str), serialize_bytes(&[u8]),
-        serialize_unit_variant(&'static str, u32, &'static str)
+        serialize_i128(i128), serialize_u128(u128), serialize_str(&str), serialize_bytes(&[u8])
     }
 
     compounds! {
-        serialize_seq(Option<usize>), serialize_map(Option<usize>), serialize_tuple(usize),
-        serialize_tuple_struct(&'static str, usize), serialize_struct(&'static str, usize)
+        serialize_seq(Option<usize>), serialize_map(Option<usize>), serialize_tuple(usize)
+    }
+
+    fn serialize_tuple_struct(self, name: &'static str, _: usize) -> ScanResult<Self> {
+        self.outlined(name).nested()
+    }
+
+    fn serialize_struct(self, name: &'static str, _: usize) -> ScanResult<Self> {
+        self.outlined(name).nested()
+    }
+
+    fn serialize_unit_variant(self, enum_name: &str, _: u32, _: &str) -> ScanResult {
+        self.outlined(enum_name);
+        Ok(())
     }
 
     fn serialize_tuple_variant(
         self,
-        _: &str,
+        enum_name: &str,
         _: u32,
         name: &'static str,
         _: usize,
     ) -> ScanResult<Self> {
-        self.with_name(name).nested()
+        self.outlined(enum_name).with_name(name).nested()
     }
 
     fn serialize_struct_variant(
         self,
-        _: &str,
+        enum_name: &str,
         _: u32,
         name: &'static str,
         _: usize,
     ) -> ScanResult<Self> {
-        self.with_name(name).nested()
+        self.outlined(enum_name).with_name(name).nested()
     }
 
     fn serialize_f32(self, float: f32) -> ScanResult {
-        self.serialize_f64(float.into())
+        self.float("f32", float.is_finite());
+        Ok(())
     }
 
     fn serialize_f64(self, float: f64) -> ScanResult {
-        if self.is_json() && !float.is_finite() {
-            self.add_ambiguous(self.options + 1);
-        }
+        self.float("f64", float.is_finite());
         Ok(())
     }
 
     fn serialize_none(self) -> ScanResult {
-        self.serialize_unit()
-    }
-
-    fn serialize_unit(self) -> ScanResult {
-        self.add_ambiguous(self.options);
+        self.outlined("option").add_ambiguous(self.options);
         Ok(())
     }
 
-    fn serialize_unit_struct(self, _: &'static str) -> ScanResult {
+    fn serialize_unit(self) -> ScanResult {
+        self.outlined("unit").add_ambiguous(self.options);
+        Ok(())
+    }
+
+    fn serialize_unit_struct(self, name: &'static str) -> ScanResult {
+        self.outlined(name);
         if self.is_json() { self.serialize_unit() } else { Ok(()) }
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> ScanResult {
-        Scanner { options: self.options + 1, ..self }.checked()?.part(value)
+        Scanner { options: self.options + 1, ..self.outlined("option") }.checked()?.part(value)
     }
 
-    fn serialize_newtype_struct<T>(self, _: &'static str, value: &T) -> ScanResult
+    fn serialize_newtype_struct<T>(self, name: &'static str, value: &T) -> ScanResult
     where
         T: Serialize + ?Sized,
     {
-        value.serialize(self)
+        value.serialize(self.outlined(name))
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
         self,
-        _: &'static str,
+        enum_name: &'static str,
         _: u32,
         name: &'static str,
         value: &T,
     ) -> ScanResult {
         // MessagePack's decoder counts no level here.
-        Scanner { options: 0, ..self }.checked()?.with_name(name).part(value)
+        Scanner { options: 0, ..self.outlined(enum_name) }.checked()?.with_name(name).part(value)
     }
 
     fn is_human_readable(&self) -> bool {
@@ -268,18 +329,21 @@ impl Serializer for Scanner<'_> {
     }
 }
 
-/// Implements a trait for compound values, whose methods each scan one part.
+/// Implements a trait for compound values, whose methods each scan one part. The flag tells whether
+/// the names of fields belong to the outline.
 macro_rules! scan_parts {
-    ($name:ident: $($method:ident($($key:ident)?)),+ $(; $skip:ident)?) => {
+    ($name:ident, $is_outlined:literal: $($method:ident($($key:ident)?)),+ $(; $skip:ident)?) => {
         impl ser::$name for Scanner<'_> {
             type Ok = ();
             type Error = Error;
 
             $(fn $method<T: Serialize + ?Sized>(&mut self, $($key: &'static str,)? part: &T) -> ScanResult {
+                $(if $is_outlined { self.outlined($key); })?
                 Scanner { $(field: $key,)? ..*self }.part(part)
             })+
 
-            $(fn $skip(&mut self, _: &'static str) -> ScanResult {
+            $(fn $skip(&mut self, name: &'static str) -> ScanResult {
+                if $is_outlined { self.outlined(name); }
                 self.scan.is_incomplete.set(true);
                 Ok(())
             })?
@@ -291,10 +355,10 @@ macro_rules! scan_parts {
     };
 }
 
-scan_parts!(SerializeSeq: serialize_element());
-scan_parts!(SerializeTuple: serialize_element());
-scan_parts!(SerializeTupleStruct: serialize_field());
-scan_parts!(SerializeTupleVariant: serialize_field());
-scan_parts!(SerializeMap: serialize_key(), serialize_value());
-scan_parts!(SerializeStruct: serialize_field(name); skip_field);
-scan_parts!(SerializeStructVariant: serialize_field(name); skip_field);
+scan_parts!(SerializeSeq, false: serialize_element());
+scan_parts!(SerializeTuple, false: serialize_element());
+scan_parts!(SerializeTupleStruct, false: serialize_field());
+scan_parts!(SerializeTupleVariant, false: serialize_field());
+scan_parts!(SerializeMap, false: serialize_key(), serialize_value());
+scan_parts!(SerializeStruct, true: serialize_field(name); skip_field);
+scan_parts!(SerializeStructVariant, false: serialize_field(name); skip_field);

@@ -1,12 +1,13 @@
 //! Schemas: the types and names that postcard leaves out.
 //!
-//! A stored value is followed by its length, its schema, the schema's length, and [`MAGIC`]. The
+//! A stored value is followed by its length, its schema, the schema's length, and a magic number. The
 //! lengths are little-endian `u32`s. A schema is a list of [`Shape`]s in postcard, of which the first
 //! describes the value. A sorted list of the [`Field`]s that have their default values may follow,
-//! which release 0.4.0 ignores.
+//! which release 0.4.0 ignores. A [field digest](simpledynamo_data::entity::field_digest) may follow
+//! that.
 
 use serde::{Deserialize, Serialize};
-use simpledynamo_data::entity::schema::MAGIC;
+use simpledynamo_data::entity::schema::append_to;
 pub(super) use simpledynamo_data::entity::schema::split;
 
 /// A type of serde's data model. A newtype has the kind of its contents. The index is stored.
@@ -94,9 +95,5 @@ pub(super) fn append(
     if !defaults.is_empty() {
         schema.extend(postcard::to_stdvec(defaults).ok()?);
     }
-    let length = |bytes: &[u8]| u32::try_from(bytes.len()).ok().map(u32::to_le_bytes);
-    for part in [&length(value)?[..], &schema, &length(&schema)?, &MAGIC] {
-        value.extend_from_slice(part);
-    }
-    Some(())
+    append_to(value, &schema)
 }

@@ -28,6 +28,11 @@ impl Question {
         VERDICTS.try_read()?.get(&self).copied()
     }
 
+    /// Returns the stored verdict, or else stores that of `check`.
+    pub(super) fn answer(self, check: impl FnOnce() -> bool) -> bool {
+        self.verdict().unwrap_or_else(|| self.decide(check()))
+    }
+
     /// Stores a verdict, and returns it.
     pub(super) fn decide(self, verdict: bool) -> bool {
         if let Some(mut verdicts) = VERDICTS.try_write() {

@@ -1,10 +1,12 @@
 //! Idempotency tables: their hours, the end of their entity, backups, and keys of older formats.
 
-use super::{Do, HOUR, Keys, VALUE_BYTES, args_of, note};
+use super::{Do, HOUR, Keys, Probe, VALUE_BYTES, args_of, note};
 use bytes::Bytes;
+use simpledynamo_actors::entity;
 use simpledynamo_data::{
     entity::{self as commands, IDEMPOTENCY_TABLES_DISABLED},
     frame::Frame,
+    operation::Context,
     types::StoredEntity,
     value::{Datum, Key},
 };
@@ -115,4 +117,82 @@ fn a_dump_has_the_keys_and_needs_the_format_for_its_restore() {
         other.execute(&restore).unwrap();
         assert_eq!((other.keyed(70), other.key_counts()), (70, (0, 70)));
     }
+}
+
+fn with_field_digests() -> Keys {
+    let mut keys = with_tables();
+    keys.context.stores_field_digests = true;
+    keys
+}
+
+impl Keys {
+    /// Returns the command that rewinds the entity to its present state.
+    fn rewind_command(&mut self) -> [Bytes; 5] {
+        let Ok(Frame::Bulk(dump)) = self.redis("dump probe/a") else { panic!("no dump") };
+        self.context.wall += 1;
+        let dump = Bytes::from_owner(dump);
+        ["restore".into(), "probe/a".into(), "0".into(), dump, "replace".into()]
+    }
+
+    /// Like `keyed`, with a record that is too large for a row.
+    fn large(&mut self, id: usize) -> usize {
+        self.once(&format!("{id}{}", "x".repeat(VALUE_BYTES - 20)), note("")).unwrap()
+    }
+}
+
+#[test]
+fn a_rewound_entity_forgets_only_its_later_keys() {
+    // The records are inline, in tables, or spilled by a release without tables.
+    for (mut keys, earlier) in [(with_tables(), 10), (with_tables(), 70), (Keys::new(), 260)] {
+        (1..=earlier).for_each(|id| _ = keys.keyed(id));
+        let rewind = keys.rewind_command();
+        (1..=3).for_each(|id| _ = keys.keyed(earlier + id));
+        let (_, other) = entity::ask_once::<Probe, _>("b", &note(""), "other").unwrap();
+        let other_reply = keys.execute(&args_of(other.clone()));
+        keys.context = Context { wall: keys.context.wall + 1, ..with_field_digests().context };
+        keys.execute(&rewind).unwrap();
+
+        // A further spilled record must not revive the later ones.
+        assert_eq!(keys.large(0), earlier + 1);
+        for _ in 0..2 {
+            assert_eq!(
+                [1, 2, 3].map(|id| keys.keyed(earlier + id)),
+                [2, 3, 4].map(|it| earlier + it)
+            );
+            (1..=earlier).for_each(|id| assert_eq!(keys.keyed(id), id));
+        }
+        assert_eq!((keys.execute(&args_of(other)), keys.notes("b").len()), (other_reply, 1));
+    }
+}
+
+#[test]
+fn a_rewound_entity_forgets_only_its_later_large_records() {
+    let mut keys = with_field_digests();
+    keys.large(1);
+    let rewind = keys.rewind_command();
+    assert_eq!([2, 3].map(|id| keys.large(id)), [2, 3]);
+    assert_eq!(keys.stored.len(), 4, "the records are spilled");
+    keys.execute(&rewind).unwrap();
+    assert_eq!([4, 3, 2, 1, 3].map(|id| keys.large(id)), [2, 3, 4, 1, 3]);
+    keys.run_until(3 * HOUR);
+    assert_eq!((keys.live_keys(), keys.key_counts()), (1, (0, 0)));
+}
+
+#[test]
+fn a_deleted_entity_forgets_its_spilled_keys() {
+    let mut keys = Keys::new();
+    (1..=260).for_each(|id| _ = keys.keyed(id));
+    keys.context = with_field_digests().context;
+    assert_eq!(keys.large(1), 261);
+    keys.redis("del probe/a").unwrap();
+    assert_eq!([keys.large(2), keys.large(1), keys.keyed(260), keys.keyed(260)], [1, 2, 3, 3]);
+}
+
+#[test]
+fn a_record_whose_spilled_reply_is_lost_is_not_handled_again() {
+    let mut keys = with_field_digests();
+    keys.large(1);
+    keys.stored.retain(|key, _| *key == Key::from("probe/a"));
+    let id = format!("1{}", "x".repeat(VALUE_BYTES - 20));
+    assert_eq!(keys.once(&id, note("")), Err(commands::producer::REPLY_DROPPED.to_owned()));
 }

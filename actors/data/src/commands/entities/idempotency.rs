@@ -2,14 +2,19 @@
 //!
 //! The entity holds a few records, and those of producers, inline. More of them move into its
 //! [idempotency tables](crate::types::tables::IdempotencyTables). Until all nodes read these, and if a
-//! reply is too large for a row, a record is *spilled* to a key of its own, which expires. A message
-//! with an id then needs a transaction.
+//! reply is too large for a row, a record is *spilled* to a key of its own, which expires. That
+//! needs a transaction.
+//!
+//! A spilled record outlasts a restore or a deletion of its entity, so it counts only if the entity
+//! knows it: by a row that stands for it, or by the expiry of the entity's last spilled record.
 
-use super::handling::{load, store};
+use super::{
+    handling::{load, store},
+    repetition::{Earlier, byte_digest},
+};
 use crate::{
     commands::execution::{Execution, Stop},
-    common::splitmix,
-    entity::{self, BodyForm, Invocation, producer, schema},
+    entity::{Invocation, field_digest::FieldDigest, producer},
     frame::Frame,
     types::{
         KeyData, LiveKey,
@@ -18,7 +23,7 @@ use crate::{
         tables::idempotency::ROW_OVERHEAD_BYTES,
         tree::Paging,
     },
-    value::{Key, WallMillis},
+    value::{Key, NEVER, WallMillis},
 };
 use bytes::Bytes;
 use sha1::{Digest, Sha1};
@@ -33,10 +38,8 @@ const BESIDE_TABLES_MAX: (usize, usize) = (64, 4 * 1024);
 const INLINE_BYTES_DIVISOR: usize = 8;
 /// The most records until all nodes know spilled ones.
 const UNSPILLED_MAX: usize = 4_096;
-/// A body is decoded this often to find a hash map in it, which gets a random order each time.
-const ORDER_SAMPLES: usize = 32;
-/// A longer body is not decoded outside its handler's supervision, and counts as unordered.
-const DECODED_BYTES_MAX: usize = 1_024;
+/// The row of a spilled record has a longer id only as a hash.
+const ROW_ID_BYTES_MAX: usize = 256;
 /// A producer's record has no reply if the records would then have more bytes than this.
 const PRODUCER_BYTES_MAX: usize = 16 * 1024;
 /// A reply of up to this many bytes is kept in any case.
@@ -45,23 +48,58 @@ const SMALL_REPLY_BYTES: usize = 64;
 // No message has an even digest, so an older node refuses each try that finds one of these.
 const DIGEST_REPLY_DROPPED: u64 = 2;
 const DIGEST_CANCELLED: u64 = 4;
+const DIGEST_SPILLED: u64 = 6;
 
-/// Returns the digest and the reply that are recorded for `id`.
+/// Returns the byte digest and the reply that are recorded for `id`.
 fn find(exec: &mut Execution, key: &[u8], id: &Bytes) -> Result<Option<(u64, Bytes)>, Stop> {
     let entity = load(exec, key)?;
-    let inline = entity.idempotency.iter().find(|record| record.id == *id);
-    let mut found = inline.map(|record| (record.digest, record.reply.clone()));
+    let now = exec.wall();
+    let row = |id: &Bytes| entity.idempotency_tables.find(entity.tables.as_ref(), id, now);
+    let mut found = entity.idempotency.iter().find(|record| record.id == *id).cloned();
     if found.is_none() {
-        let row = entity.idempotency_tables.find(entity.tables.as_ref(), id, exec.wall())?;
-        found = row.map(|record| (record.digest, record.reply));
+        found = row(id)?;
     }
-    if found.is_none() && entity.spilled_until > exec.wall() {
-        found = exec.text(&spill_key(key, id))?.and_then(|spilled| {
-            let (digest, reply) = spilled.split_first_chunk()?;
-            Some((u64::from_le_bytes(*digest), Bytes::copy_from_slice(reply)))
-        });
+    if found.is_none() && id.len() > ROW_ID_BYTES_MAX {
+        found = row(&row_id(id))?;
     }
-    Ok(found)
+    match found {
+        Some(record) if record.digest == DIGEST_SPILLED => {
+            // A copy of the entity has the row, but not the spilled record.
+            let spilled = read_spilled(exec, key, id, NEVER)?;
+            Ok(spilled.or(Some((DIGEST_REPLY_DROPPED, Bytes::new()))))
+        }
+        Some(record) => Ok(Some((record.digest, record.reply))),
+        None if entity.spilled_until > now => read_spilled(exec, key, id, entity.spilled_until),
+        None => Ok(None),
+    }
+}
+
+/// A record that expires after `until` was spilled in a history that a restore has since undone.
+fn read_spilled(
+    exec: &mut Execution,
+    key: &[u8],
+    id: &[u8],
+    until: WallMillis,
+) -> Result<Option<(u64, Bytes)>, Stop> {
+    let spill_key = spill_key(key, id);
+    if exec.get(&spill_key)?.and_then(|live| live.expires_at).is_some_and(|at| at > until) {
+        return Ok(None);
+    }
+    Ok(exec.text(&spill_key)?.and_then(|spilled| {
+        let (digest, reply) = spilled.split_first_chunk()?;
+        Some((u64::from_le_bytes(*digest), Bytes::copy_from_slice(reply)))
+    }))
+}
+
+fn spill(exec: &mut Execution, key: &[u8], record: &IdempotencyRecord) -> Result<(), Stop> {
+    let content = KeyData::Text([&record.digest.to_le_bytes(), &record.reply[..]].concat().into());
+    let live = LiveKey { content, expires_at: Some(record.expires_at()) };
+    exec.put(&spill_key(key, &record.id), Some(live)).map(drop)
+}
+
+/// The id in the row that stands for a spilled record.
+fn row_id(id: &Bytes) -> Bytes {
+    if id.len() > ROW_ID_BYTES_MAX { spill_key(b"", id).into() } else { id.clone() }
 }
 
 /// Executes [`producer::cancel`].
@@ -84,10 +122,13 @@ pub(super) fn earlier_reply(
     match find(exec, key, id)? {
         Some((DIGEST_CANCELLED, _)) => Err("REFUSED - the sender has cancelled the message".into()),
         Some((DIGEST_REPLY_DROPPED, _)) => Err(producer::REPLY_DROPPED.into()),
-        Some((earlier, reply))
-            if !is_repetition(exec, earlier, &without_schemas(messages))
-                && !is_repetition_across_releases(exec, earlier, &reply, messages) =>
-        {
+        Some((byte_digest, stored)) => {
+            let (reply, field_digest) = FieldDigest::removed_from_reply(&stored).unzip();
+            let reply = reply.unwrap_or(stored);
+            if (Earlier { byte_digest, field_digest, reply: &reply }).is_repeated_by(exec, messages)
+            {
+                return Ok(Some(reply));
+            }
             // The text must not end as in release 0.4.0: see `schema::fallback`.
             Err(format!(
                 "REFUSED {}: another message was already handled with the id \"{}\": each \
@@ -97,7 +138,7 @@ pub(super) fn earlier_reply(
             )
             .into())
         }
-        found => Ok(found.map(|(_, reply)| reply)),
+        None => Ok(None),
     }
 }
 
@@ -110,7 +151,12 @@ pub(super) fn remember(
 ) -> Result<(), Stop> {
     // A producer never reuses an id. Without a digest, the entity keeps its encoding.
     let has_digest = exec.context().extends_entities && producer::of(id).is_none();
-    insert(exec, key, id, if has_digest { digest(&without_schemas(messages)) } else { 0 }, reply)
+    if !has_digest {
+        return insert(exec, key, id, 0, reply);
+    }
+    let fields = exec.context().stores_field_digests.then(|| FieldDigest::of_messages(messages));
+    let stored = fields.flatten().and_then(|fields| fields.appended_to_reply(reply));
+    insert(exec, key, id, byte_digest(messages), stored.as_deref().unwrap_or(reply))
 }
 
 fn insert(
@@ -138,8 +184,8 @@ fn insert(
     let is_full = entity.idempotency.len() >= INLINE_MAX || bytes + reply.len() > bytes_max;
     let record =
         IdempotencyRecord { id: id.clone(), at: now, reply: Bytes::copy_from_slice(reply), digest };
+    let paging = *exec.context().paging.unwrap_or(&Paging::DEFAULT);
     if fits_table(exec, &entity, &record) && (is_full || !suits_header(&entity, &record)) {
-        let paging = *exec.context().paging.unwrap_or(&Paging::DEFAULT);
         // Inline records would travel with each further write.
         let inline = std::mem::take(&mut entity.idempotency).into_iter();
         let (producers, others) = inline.partition(|it| producer::of(&it.id).is_some());
@@ -148,10 +194,19 @@ fn insert(
             entity.idempotency_tables.insert(&mut entity.tables, record, paging)?;
         }
     } else if is_upgraded && is_full {
-        let until = record.expires_at();
-        let content = KeyData::Text([&digest.to_le_bytes(), reply].concat().into());
-        exec.put(&spill_key(key, id), Some(LiveKey { content, expires_at: Some(until) }))?;
-        entity.spilled_until = entity.spilled_until.max(until);
+        spill(exec, key, &record)?;
+        if exec.context().stores_field_digests {
+            // A later `spilled_until` would revive the records of an undone history.
+            let row = IdempotencyRecord {
+                id: row_id(id),
+                at: now,
+                reply: Bytes::new(),
+                digest: DIGEST_SPILLED,
+            };
+            entity.idempotency_tables.insert(&mut entity.tables, &row, paging)?;
+        } else {
+            entity.spilled_until = entity.spilled_until.max(record.expires_at());
+        }
     } else if entity.idempotency.len() >= UNSPILLED_MAX {
         return Err(format!(
             "REFUSED {}: it remembers {UNSPILLED_MAX} ids, and no more until all nodes are upgraded",
@@ -192,55 +247,4 @@ fn spill_key(key: &[u8], id: &[u8]) -> Vec<u8> {
     let hash = Sha1::digest(&*packed::pack(&[key, id]));
     let hex: Vec<String> = hash.iter().map(|byte| format!("{byte:02x}")).collect();
     format!("@entities/once/{}", hex.concat()).into_bytes()
-}
-
-/// A nonzero hash of messages. Its high half ignores the order of a body's bytes.
-fn digest(messages: &[Invocation]) -> u64 {
-    let mix = |mut state: u64| splitmix::next(&mut state);
-    let (mut unordered, mut ordered) = (0_u64, 0);
-    for Invocation { key, message, body, .. } in messages {
-        unordered = key.iter().chain(message).fold(unordered, |sum, it| mix(sum ^ u64::from(*it)));
-        for byte in body.iter().copied().map(u64::from) {
-            (unordered, ordered) = (unordered.wrapping_add(mix(byte)), mix(ordered ^ byte));
-        }
-    }
-    unordered << 32 | ordered >> 32 | 1
-}
-
-/// Whether `messages` may be those with the digest `earlier`. A repetition can encode a hash map in
-/// another order, and refusing it would be a false "not handled".
-fn is_repetition(exec: &Execution, earlier: u64, messages: &[Invocation]) -> bool {
-    let digest = digest(messages);
-    let has_stable_order = |Invocation { key, message, body, form, .. }: &Invocation| {
-        let kind = entity::names(key).and_then(|(name, _)| exec.context().entities.find(name));
-        let known =
-            kind.and_then(|it| it.message(message)).filter(|_| body.len() <= DECODED_BYTES_MAX);
-        let shown = || (known?.show_body)(body, *form);
-        shown().is_some_and(|first| (0..ORDER_SAMPLES).all(|_| shown().as_ref() == Some(&first)))
-    };
-    earlier == 0
-        || earlier == digest
-        || (earlier >> 32 == digest >> 32 && !messages.iter().all(has_stable_order))
-}
-
-/// Whether `messages` may repeat those that a node of release 0.4.0 has recorded. Its digest covers
-/// the schemas.
-fn is_repetition_across_releases(
-    exec: &Execution,
-    earlier: u64,
-    reply: &[u8],
-    messages: &[Invocation],
-) -> bool {
-    let has_schema = |bytes: &Bytes| schema::split(bytes).is_some();
-    if messages.iter().all(|it| it.form == BodyForm::Binary && !has_schema(&it.body)) {
-        // A reply has a schema only if its message had one. The digests may then differ.
-        return schema::split(reply).is_some()
-            || entity::atomic_replies(&reply.into()).is_some_and(|all| all.iter().any(has_schema));
-    }
-    is_repetition(exec, earlier, messages)
-}
-
-/// The messages as a client of release 0.4.0 sends them.
-fn without_schemas(messages: &[Invocation]) -> Vec<Invocation> {
-    messages.iter().map(|it| Invocation { body: schema::strip(&it.body), ..it.clone() }).collect()
 }

@@ -7,6 +7,7 @@ mod fencing;
 mod handling;
 mod idempotency;
 mod outbox;
+mod repetition;
 mod subscriptions;
 mod tables;
 mod topics;

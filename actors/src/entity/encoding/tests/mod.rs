@@ -105,6 +105,7 @@ macro_rules! types {
 }
 
 mod causes;
+mod digests;
 
 types! {
     enum OldRole { Guest, Banned }
@@ -326,7 +327,7 @@ impl<'de> Deserialize<'de> for Counted {
 }
 
 #[test]
-fn a_message_takes_four_passes_over_a_state_of_a_known_shape() {
+fn a_message_takes_four_or_five_passes_over_a_state_of_a_known_shape() {
     fn fewest_passes<T: Serialize + DeserializeOwned>(state: T) -> Option<usize> {
         let old = stored(&state);
         // Another test may hold the lock of the cache.
@@ -339,10 +340,10 @@ fn a_message_takes_four_passes_over_a_state_of_a_known_shape() {
         messages.min()
     }
     assert_eq!(fewest_passes((Counted, vec![line(0, false)])), Some(4));
-    assert_eq!(fewest_passes((Counted, vec![Tagged::New])), Some(4));
+    assert_eq!(fewest_passes((Counted, vec![Tagged::New])), Some(5));
     assert_eq!(
         fewest_passes((Counted, Sparse { first: vec![], second: 1, third: vec![] })),
-        Some(4)
+        Some(5)
     );
 }
 
@@ -436,4 +437,47 @@ fn a_migration_takes_no_string_for_a_number() {
     types! { struct Entry<T> { cents: T } }
     assert!(decode::<Entry<i64>>(&stored(&Entry { cents: "3".to_owned() })).is_err());
     assert!(decode::<Entry<String>>(&stored(&Entry { cents: 0_u8 })).is_err());
+}
+
+#[test]
+fn an_untagged_enum_that_reads_back_as_another_variant_is_refused() {
+    types! {
+        #[serde(untagged)] enum Contact { Short { name: u8 }, Full { name: u8, address: u8 } }
+        #[serde(untagged)] enum Host { Address(Ipv4Addr), Name(String), Ratio(f64), Port(u16) }
+        #[serde(tag = "kind")] enum Entry { Known { contact: Contact } }
+    }
+    #[track_caller]
+    fn check<T: Serialize + DeserializeOwned + Debug>(kept: T, changed: T) {
+        let topic = crate::entity::Topic::<T>::new("t");
+        // The second write has the verdict of the first.
+        let old = encode_state(&kept, Some(&stored(&kept))).unwrap();
+        assert_eq!(encode_state(&kept, Some(&old)), Ok(old.clone()));
+        topic.encode(&kept).unwrap();
+        let refusals = [
+            encode_state(&changed, Some(&old)).unwrap_err(),
+            encode_with_defaults(&changed, check_decoding::<T>, decode_without).unwrap_err(),
+            topic.encode(&changed).unwrap_err().0,
+        ];
+        assert!(refusals.iter().all(|why| why.contains("another variant")), "{refusals:?}");
+    }
+    let short = || Contact::Short { name: 1 };
+    let full = || Contact::Full { name: 1, address: 2 };
+    check(short(), full());
+    check(vec![short(), short()], vec![short(), full()]);
+    check(Entry::Known { contact: short() }, Entry::Known { contact: full() });
+    check(vec![Host::Name("a".to_owned()), Host::Ratio(1.0)], vec![Host::Port(80)]);
+}
+
+#[test]
+fn a_type_may_normalize_its_contents() {
+    types! { #[serde(from = "Vec<Option<u8>>")] struct Compacted(Vec<Option<u8>>); }
+    impl From<Vec<Option<u8>>> for Compacted {
+        fn from(all: Vec<Option<u8>>) -> Compacted {
+            Compacted(all.into_iter().filter(Option::is_some).collect())
+        }
+    }
+    let state = (Tagged::New, Compacted(vec![None, Some(1)]));
+    for _ in 0..2 {
+        assert!(encode_state(&state, Some(MARKER)).is_ok());
+    }
 }
