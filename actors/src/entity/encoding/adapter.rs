@@ -3,7 +3,10 @@
 //! The errors of these formats are only texts, in which serde's faults and a program's own errors
 //! look alike.
 
-use super::error::{DecodeError, Fault};
+use super::{
+    error::{DecodeError, Fault},
+    stack::{StackLimit, TOO_DEEP},
+};
 use serde::de::{
     DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error, IgnoredAny, MapAccess,
     SeqAccess, VariantAccess, Visitor, value::BorrowedStrDeserializer,
@@ -17,9 +20,10 @@ type Decoded<T> = Result<T, DecodeError>;
 pub(super) fn read_message_pack<'de, T: DeserializeOwned>(
     bytes: &'de [u8],
     omitted: &'de str,
+    stack: StackLimit,
 ) -> Decoded<(T, Option<&'de str>)> {
     let mut input = rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
-    let notes = Notes { is_message_pack: true, omitted, ..Notes::default() };
+    let notes = Notes { is_message_pack: true, omitted, stack: Some(stack), ..Notes::default() };
     let value = T::deserialize(Place { notes: &notes, field: "" }.adapt(&mut input));
     match (value, notes.ignored.get()) {
         (Ok(value), ignored) => Ok((value, ignored)),
@@ -46,6 +50,8 @@ pub(in crate::entity) fn read_json<T: DeserializeOwned>(json: &[u8]) -> Decoded<
 struct Notes<'de> {
     is_message_pack: bool,
     omitted: &'de str,
+    /// MessagePack's own limit counts no enums and options.
+    stack: Option<StackLimit>,
     /// The fault of the error that is passing through the format.
     fault: Cell<Fault>,
     last_string: Cell<&'de str>,
@@ -183,6 +189,9 @@ macro_rules! forward_leaves {
 macro_rules! forward_contents {
     ($($method:ident($access:ident)),+) => {
         $(fn $method<A: $access<'de>>(self, contents: A) -> Result<V::Value, A::Error> {
+            if self.place.notes.stack.is_some_and(StackLimit::is_exceeded) {
+                return Err(A::Error::custom(TOO_DEEP));
+            }
             let value = self.inner.$method(self.place.adapt(contents));
             value.map_err(|why| self.place.format_error(&why))
         })+

@@ -24,7 +24,7 @@ pub type DecodeWithout<T> = fn(&[u8], usize, &str) -> Option<T>;
 #[must_use]
 pub fn decode_without<T: DeserializeOwned>(bytes: &[u8], position: usize, name: &str) -> Option<T> {
     if let Some(named) = bytes.strip_prefix(MARKER) {
-        let (value, ignored) = adapter::read_message_pack(named, name).ok()?;
+        let (value, ignored) = adapter::read_message_pack(named, name, StackLimit::NONE).ok()?;
         return ignored.is_none().then_some(value);
     }
     let (value, schema) = schema::split(bytes)?;

@@ -118,7 +118,7 @@ fn take<T: DeserializeOwned>(bytes: &[u8], stack: StackLimit) -> Result<(T, bool
         let value = reader::read(value, schema, None, stack);
         return Ok((value.map_err(|why| NESTED_ERROR.take().unwrap_or(why))?, true));
     };
-    match adapter::read_message_pack(named, "")? {
+    match adapter::read_message_pack(named, "", stack)? {
         (_, Some(field)) => Err(DecodeError::unknown("field", field)),
         (value, None) => Ok((value, true)),
     }
@@ -130,7 +130,7 @@ fn take_without_schema<T: DeserializeOwned>(
 ) -> Result<(T, bool), DecodeError> {
     NESTED_ERROR.take();
     if let Some(named) = bytes.strip_prefix(MARKER) {
-        return adapter::read_message_pack(named, "").map(|(value, _)| (value, true));
+        return adapter::read_message_pack(named, "", stack).map(|(value, _)| (value, true));
     }
     let mut input = postcard::Deserializer::from_flavor(LimitedInput(Slice::new(bytes), stack));
     let value = T::deserialize(&mut input);

@@ -481,3 +481,13 @@ fn a_type_may_normalize_its_contents() {
         assert!(encode_state(&state, Some(MARKER)).is_ok());
     }
 }
+
+#[test]
+fn message_pack_is_read_back_within_the_stack_limit() {
+    types! { enum Link { End, Next(Box<Link>) } }
+    let links = b"\x81\xa4Next".repeat(1_000_000);
+    let bytes = [MARKER, &links, b"\xa3End"].concat();
+    let thread = std::thread::Builder::new().stack_size(crate::entity::supervision::STACK_BYTES);
+    let checked = thread.spawn(move || check_decoding::<Link>(&bytes)).unwrap().join().unwrap();
+    assert_eq!(checked, Err(TOO_DEEP.to_owned()));
+}
