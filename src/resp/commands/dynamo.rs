@@ -138,6 +138,11 @@ const SUBCOMMANDS: &[Spec] = &[
         "1.0.0",
         "Retries a dead letter.",
     ),
+    spec::query("dynamo|resume", -3, entities::resume).flags(&["write"]).about(
+        GROUP,
+        "1.0.0",
+        "Ends the pause of a restored entity.",
+    ),
     spec::query("dynamo|watch", -3, blocking::watch).flags(READS).about(
         GROUP,
         "1.0.0",
@@ -175,6 +180,7 @@ fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
             "ROWS <key> [<table> <position> <count>]: lists an entity's tables, or returns up to 100 encoded rows of one",
             "PUBLISH <key> <retention> <json>, MESSAGES <key> <position>: writes and reads a topic, for programs",
             "RETRY <id>: returns a dead letter to its sender for further tries",
+            "RESUME <key> [LOCAL]: ends the pause of a restored entity or job; LOCAL runs at this node, for a key with an older coordinator",
             "WATCH <key> [<version>]: blocks until an entity's version changes, for programs",
             "FLOW <ON|OFF>: records every message of this connection's requests",
             "LAST: the id of this connection's last request, for dynamo flow",

@@ -4,10 +4,10 @@ use super::{Action, Call, Failure, args};
 use simpledynamo_data::entity::topics;
 use simpledynamo_data::{
     entity::{self, DEAD_LETTERS, InvocationKind},
-    operation::Command,
+    operation::{Command, TypedCommand},
     value::Key,
 };
-use simpledynamo_protocol::message::DataFormat;
+use simpledynamo_protocol::{execution::Body, message::DataFormat};
 
 /// Returns the action that sends `command` to the entity `name`, with a new span id.
 fn send(call: &Call<'_>, name: &[u8], command: Command) -> Result<Action, Failure> {
@@ -54,6 +54,26 @@ pub(super) fn delete(call: &mut Call<'_>) -> Result<Action, Failure> {
 pub(super) fn exists(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, name] = call.args else { return Err(call.wrong_arguments()) };
     send(call, name, entity::exists(&Key::from(&name[..])))
+}
+
+pub(super) fn resume(call: &mut Call<'_>) -> Result<Action, Failure> {
+    let (name, is_local) = match call.args {
+        [_, _, name] => (name, false),
+        [_, _, name, option] if args::is(option, "LOCAL") => (name, true),
+        _ => return Err(args::SYNTAX),
+    };
+    // Older nodes cannot read a paused entity.
+    if !call.shared.node.peers.all_support(DataFormat::Supervision) {
+        return Err(entity::DISABLED.into());
+    }
+    let args = entity::pause::command(name);
+    if !is_local {
+        return call.single(name, Command::Call(TypedCommand::new(&args, 0)));
+    }
+    // A transaction is slower, but the key's coordinator need not know its command.
+    let database = call.database();
+    let keys = [database.key(name)].into_iter().collect();
+    call.submit(Body::Call { args: args.to_vec().into(), database, keys }.into())
 }
 
 pub(super) fn rows(call: &mut Call<'_>) -> Result<Action, Failure> {

@@ -70,9 +70,8 @@ pub(crate) fn touched(spec: &'static Spec, args: &[Bytes]) -> CommandAccess {
             touched.keys = messages.map(|[key, ..]| (key.clone(), KeyAccess::READ_WRITE)).collect();
         }
         "dynamo|retry" => touched.keys = keys(&[DEAD_LETTERS.into()], KeyAccess::READ_WRITE),
-        "dynamo|call" | "dynamo|ask" | "dynamo|publish" | "dynamo|delete" | "dynamo|load" => {
-            touched.keys = keys(key, KeyAccess::READ_WRITE)
-        }
+        "dynamo|call" | "dynamo|ask" | "dynamo|publish" | "dynamo|delete" | "dynamo|load"
+        | "dynamo|resume" => touched.keys = keys(key, KeyAccess::READ_WRITE),
         // A change has a name of its own, so that `+dynamo|ring` allows only reading.
         "dynamo|ring" if key.iter().any(|it| !RING_READS.iter().any(|read| args::is(it, read))) => {
             touched.name = "dynamo|ring change".into();

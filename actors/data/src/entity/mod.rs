@@ -24,6 +24,8 @@ pub(crate) mod invocation;
 pub mod jobs;
 pub mod observer;
 #[doc(hidden)]
+pub mod pause;
+#[doc(hidden)]
 pub mod producer;
 mod report;
 #[doc(hidden)]

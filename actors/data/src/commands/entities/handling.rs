@@ -1,7 +1,7 @@
 //! Message handling: runs a handler, and computes the entity that results.
 
 use super::{idempotency, tables, topics::last_position};
-use crate::entity::{subscriptions, topics};
+use crate::entity::{pause, subscriptions, topics};
 use crate::{
     commands::execution::{Execution, Stop},
     common::splitmix,
@@ -55,6 +55,10 @@ pub(super) fn store(
     key: &[u8],
     mut entity: StoredEntity,
 ) -> Result<(), Stop> {
+    // The new work of a restored entity waits too, because its receivers may not be restored yet.
+    if exec.read::<StoredEntity>(key)?.is_some_and(|stored| pause::is_paused(&stored)) {
+        pause::pause(&mut entity);
+    }
     entity.is_compact &= !(entity.outbox.is_empty() && entity.timers.is_empty());
     let is_finished = entity.has_ended && entity.outbox.is_empty() && entity.timers.is_empty();
     let expires_at = is_finished.then(|| idempotency::needed_until(&entity));

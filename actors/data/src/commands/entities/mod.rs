@@ -8,12 +8,14 @@ mod handling;
 mod idempotency;
 mod outbox;
 mod repetition;
+mod resumption;
 mod subscriptions;
 mod tables;
 mod topics;
 
 use super::arity_error;
 use crate::commands::execution::Stop;
+use crate::entity::pause::RESUME;
 use crate::entity::subscriptions::CONSUME;
 use crate::entity::topics::{MESSAGES, PUBLISH, is_topic};
 use crate::entity::{Decline, HandlerRefusal, RefusalCause};
@@ -66,6 +68,7 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .about(GROUP, "-", "Delivers a topic's messages to a subscribed entity."),
     writer(BURY, 4, dead_letters::bury_job).about(GROUP, "-", "Makes a dead letter of a job."),
     writer(RETRY, 3, dead_letters::retry).about(GROUP, "-", "Retries a dead letter."),
+    writer(RESUME, 2, resumption::resume).about(GROUP, "-", "Ends the pause of a restored entity."),
 ];
 
 /// Handles a client's messages. If one is refused, the error discards the effects of all.
