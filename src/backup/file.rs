@@ -122,6 +122,8 @@ pub(crate) struct BackupReader<R> {
     at: u64,
     file_bytes: u64,
     parts: u64,
+    /// The checksum of the whole file, once its end has been read.
+    pub(crate) checksum: u64,
 }
 
 impl BackupReader<BufReader<File>> {
@@ -142,7 +144,7 @@ impl<R: Read> BackupReader<R> {
     /// Reads the header. Fails if the file is not a backup.
     fn new(from: R, file_bytes: u64) -> Result<BackupReader<R>, String> {
         let sum = FileChecksum::default();
-        let mut reader = BackupReader { from, sum, at: 0, file_bytes, parts: 0 };
+        let mut reader = BackupReader { from, sum, at: 0, file_bytes, parts: 0, checksum: 0 };
         match reader.read(HEADER.len() as u64) {
             Ok(header) if header == HEADER => Ok(reader),
             Ok(header) if header.starts_with(b"\x1f\x8b") => {
@@ -208,9 +210,9 @@ impl<R: Read> BackupReader<R> {
     }
 
     fn check_end(&mut self) -> io::Result<Result<Option<BackupPart>, String>> {
-        let expected = std::mem::take(&mut self.sum).end();
+        self.checksum = std::mem::take(&mut self.sum).end();
         let rest = self.read(9)?;
-        Ok(if rest == expected.to_le_bytes() {
+        Ok(if rest == self.checksum.to_le_bytes() {
             Ok(None)
         } else {
             let parts = self.parts;

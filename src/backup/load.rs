@@ -1,8 +1,8 @@
 //! Writes a collection that is too large for `RESTORE` to the cluster, with `DYNAMO LOAD`.
 
 use super::{
-    ATTEMPTS_MAX, BUSY_PATIENCE, CopyCounts, DumpedKey, RETRY_DELAY, Servers, is_transient,
-    reply_timeout,
+    ATTEMPTS_MAX, BUSY_PATIENCE, CopyCounts, DumpedKey, RETRY_DELAY, Servers, existing::RefusedKey,
+    is_transient, pipeline::UNKNOWN_SUBCOMMAND, reply_timeout,
 };
 use crate::{
     client::busy::{Backoff, is_busy},
@@ -31,14 +31,14 @@ enum LoadError {
     Refused(String),
 }
 
-/// Stores the key `dumped` with the contents `paged`, and counts the outcome. The first attempt
-/// goes to the node at `index`. Fails only if no node answers.
-pub(super) async fn store_large(
+/// Stores the key `dumped` with the contents `paged`, and counts the outcome, or returns the
+/// key if it exists. The first attempt goes to the node at `index`. Fails only if no node answers.
+pub(super) async fn store_large<'a>(
     (cluster, index): (&Cluster, usize),
-    (dumped, paged): (&DumpedKey, &Datum),
+    (dumped, paged): (&'a DumpedKey, &Datum),
     counts: &CopyCounts,
     replace: bool,
-) -> Result<(), Failure> {
+) -> Result<Option<RefusedKey<'a>>, Failure> {
     let command_bytes = COMMAND_BYTES.min(cluster.limits.inline_bytes() + cluster.limits.key_bytes);
     let (mut why, mut may_have_committed) = (String::new(), false);
     let limit = reply_timeout(cluster);
@@ -52,12 +52,10 @@ pub(super) async fn store_large(
         why = match loader.load(paged, replace).await {
             Ok(()) => {
                 counts.stored(dumped.expires_at);
-                return Ok(());
+                return Ok(None);
             }
             Err(LoadError::Refused(text)) if ErrorCode::BusyKey.matches(&text) => {
-                let count = if may_have_committed { &counts.copied } else { &counts.existing };
-                count.fetch_add(1, Relaxed);
-                return Ok(());
+                return Ok(Some(RefusedKey { dumped, is_repeated: may_have_committed }));
             }
             Err(LoadError::Refused(text)) if is_busy(&text) => {
                 drop(loader);
@@ -68,7 +66,7 @@ pub(super) async fn store_large(
                 break;
             }
             Err(LoadError::Refused(text)) if is_transient(&text) => text,
-            Err(LoadError::Refused(text)) if text.starts_with("ERR unknown subcommand") => {
+            Err(LoadError::Refused(text)) if text.starts_with(UNKNOWN_SUBCOMMAND) => {
                 why = "it exceeds limits.value_bytes, and a node is too old for that".to_owned();
                 break;
             }
@@ -84,7 +82,7 @@ pub(super) async fn store_large(
         sleep(RETRY_DELAY).await;
     }
     counts.fail(&dumped.key, &why);
-    Ok(())
+    Ok(None)
 }
 
 struct KeyLoader<'a> {

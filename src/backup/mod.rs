@@ -11,6 +11,7 @@ pub(crate) mod compare;
 mod cut;
 mod digest;
 mod dump;
+mod existing;
 pub(crate) mod file;
 pub(crate) mod follow;
 mod input;
@@ -18,24 +19,30 @@ mod large_key;
 mod load;
 mod lock_file;
 mod output;
+mod pause;
+mod pipeline;
 pub(crate) mod redis;
 mod replicas;
 mod restore;
 mod scan;
 mod snapshot;
 mod spool;
+mod summary;
 mod throttle;
 mod tokens;
 mod visit;
 
 pub(crate) use cut::{BackupScope, BackupSource, ClusterSnapshot};
 pub(crate) use dump::{BackupItem, KeysPage, page_queue, read_cluster};
+pub(crate) use existing::ExistingKeys;
 pub(crate) use input::BackupInput;
 pub(crate) use lock_file::LockFile;
 pub(crate) use output::write_backup;
+pub(crate) use pause::{EntityPause, RestorePhase};
 pub(crate) use restore::store_all;
 pub(crate) use scan::{Servers, fetch_all};
 pub(crate) use snapshot::BackupError;
+pub(crate) use summary::FileSummary;
 pub(crate) use throttle::Throttle;
 pub(crate) use tokens::has_only_tokens;
 
@@ -228,6 +235,8 @@ pub(crate) struct CopyCounts {
     pub(crate) expected: AtomicU64,
     /// The bytes transferred for large collections, which shows progress within one key.
     pub(crate) large_bytes: AtomicU64,
+    /// The entities and jobs whose pause has ended.
+    pub(crate) resumed: AtomicU64,
 }
 
 impl CopyCounts {
@@ -263,6 +272,10 @@ impl CopyCounts {
                     100 * done / total
                 )
             }
+        };
+        let keys = match self.resumed.load(Relaxed) {
+            0 => keys,
+            resumed => format!("{keys}, {resumed} resumed"),
         };
         match self.large_bytes.load(Relaxed) >> 20 {
             0 => keys,

@@ -65,6 +65,12 @@ impl<'a> RedisServer<'a> {
         Client::connect_to(connect, *user, *password, REPLY_TIMEOUT).await
     }
 
+    /// Whether the address accepts connections, even if the login or TLS fails.
+    pub(super) async fn is_listening(&self) -> bool {
+        let connect = TcpStream::connect((self.host.as_str(), self.port));
+        matches!(tokio::time::timeout(REPLY_TIMEOUT, connect).await, Ok(Ok(_)))
+    }
+
     /// Sends one command on a new connection. An error reply is a failure.
     pub(super) async fn query(&self, command: &str) -> Result<Reply, Failure> {
         let mut client = Servers::Redis(self).connect(0).await?;

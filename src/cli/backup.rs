@@ -4,15 +4,16 @@
 //! name only when it is complete and synced.
 
 use super::{
-    ClusterPaths, Failure, out, overwrite, restore_offline, restore_online::OnlineRestore,
+    ClusterPaths, Failure, out, overwrite, restore_offline,
+    restore_online::{OnlineRestore, read_catalog},
     up::StopSignals,
 };
 use crate::{
     backup::{
-        BackupError, BackupInput, BackupScope, BackupSource, ClusterSnapshot, CopyCounts, LockFile,
-        Servers, Throttle, call_until_admitted, catalog,
-        file::{BackupReader, HEADER},
-        has_only_tokens, page_queue, read_cluster, reply_timeout, write_backup,
+        BackupError, BackupInput, BackupScope, BackupSource, ClusterSnapshot, CopyCounts,
+        ExistingKeys, FileSummary, LockFile, RestorePhase, Servers, Throttle, call_until_admitted,
+        catalog, file::HEADER, has_only_tokens, page_queue, read_cluster, reply_timeout,
+        write_backup,
     },
     cli::client::Reply,
     common::{plural::plural, printable::printable},
@@ -23,7 +24,7 @@ use crate::{
 use clap::Args;
 use futures::future::join_all;
 use simpledynamo_actors::backup::KeptSnapshot;
-use simpledynamo_data::{rdb, value::database::Database};
+use simpledynamo_data::value::database::Database;
 use simpledynamo_protocol::ring::NodeId;
 use std::{
     env,
@@ -357,33 +358,9 @@ async fn estimate_keys(cluster: &Cluster) -> u64 {
     if share > 0.0 { (keys as f64 / share).round() as u64 } else { 0 }
 }
 
-struct FileSummary {
-    parts: u64,
-    keys: u64,
-    may_have_entities: bool,
-}
-
-/// Checks the whole file. An error names the first damaged part. With `decode`, also decodes every
-/// value, as a restore does.
-fn check_file(input: &BackupInput, decode: bool) -> Result<FileSummary, Failure> {
-    let in_file = |why: String| Failure::new(format!("{}: {why}", input.name));
-    let mut reader = BackupReader::open(&input.path).map_err(in_file)?;
-    let (mut parts, mut keys) = (0, 0);
-    let mut may_have_entities = false;
-    while let Some(part) = reader.next_part().map_err(in_file)? {
-        (parts, keys) = (parts + 1, keys + part.keys);
-        catalog::in_part(&part.bytes).map_err(in_file)?;
-        may_have_entities = may_have_entities || rdb::may_have_entities(&part.bytes);
-        let mut entries = rdb::File::part(part.bytes);
-        let in_part = |why| in_file(format!("part {parts} cannot be restored: {why}"));
-        while decode && entries.next_entry().map_err(in_part)?.is_some() {}
-    }
-    Ok(FileSummary { parts, keys, may_have_entities })
-}
-
 pub(super) fn verify(arguments: &VerifyArguments) -> Result<(), Failure> {
     let input = BackupInput::once(&arguments.file)?;
-    let FileSummary { parts, keys, .. } = check_file(&input, true)?;
+    let FileSummary { parts, keys, .. } = FileSummary::of(&input, true)?;
     let (parts, keys) = (plural(parts, "part"), plural(keys, "key"));
     out::line(format!("{} is intact: {keys} in {parts}", input.name))?;
     Ok(())
@@ -397,13 +374,20 @@ pub(super) async fn restore(
     let RestoreArguments { file, replace, missing, settings, offline, node } = arguments;
     // Check the whole file first, so that nothing is restored from a damaged one.
     let input = BackupInput::repeatable(file)?;
-    let FileSummary { keys: expected, may_have_entities, .. } = check_file(&input, false)?;
+    let summary = &FileSummary::of(&input, false)?;
+    let expected = summary.keys_to_restore();
     let file = &input.path;
     if *offline {
         out::line(format!("{} to restore", plural(expected, "key")))?;
-        return restore_offline::restore(cluster, paths, file, node, expected).await;
+        return restore_offline::restore(cluster, paths, file, node, summary).await;
     }
-    let existing = count_keys(cluster).await?;
+    // The keys of an interrupted restore do not prevent its repetition.
+    let is_repeated = summary.may_have_entities
+        && matches!(
+            RestorePhase::read(cluster, summary.checksum).await?,
+            Some(RestorePhase::Filling | RestorePhase::Resuming)
+        );
+    let existing = if is_repeated { 0 } else { count_keys(cluster).await? };
     if existing > 0 && !replace && *settings {
         return restore_catalog(cluster, file).await;
     }
@@ -417,24 +401,26 @@ pub(super) async fn restore(
     out::line(format!("{} to restore", plural(expected, "key")))?;
     let counts = CopyCounts { expected: expected.into(), ..CopyCounts::default() };
     let begun = Instant::now();
-    let replaces_entities = *replace && may_have_entities && existing > 0;
-    let online = OnlineRestore { cluster, file, replace: *replace, replaces_entities };
-    let saved_catalog = tokio::select! {
-        saved = online.run(&counts) => saved?,
-        () = counts.report_progress() => return Ok(()),
+    let existing = match (replace, missing) {
+        (true, _) => ExistingKeys::Replace,
+        (false, true) => ExistingKeys::Keep,
+        (false, false) => ExistingKeys::Fail,
     };
-    if let Some(saved) = saved_catalog {
+    let online = OnlineRestore { cluster, file, summary, existing };
+    tokio::select! {
+        restored = online.run(&counts) => restored?,
+        () = counts.report_progress() => return Ok(()),
+    }
+    if let Some(saved) = read_catalog(file)? {
         catalog::restore(cluster, saved, *settings, &counts).await?;
     }
     counts.conclude(begun)
 }
 
-/// Restores everything but the keys. The catalog is at the start of the first part.
+/// Restores everything but the keys.
 async fn restore_catalog(cluster: &Cluster, file: &Path) -> Result<(), Failure> {
-    let in_file = |why: String| Failure::new(format!("{}: {why}", file.display()));
-    let first = BackupReader::open(file).and_then(|mut it| it.next_part()).map_err(in_file)?;
-    let saved = first.map(|part| catalog::in_part(&part.bytes)).transpose().map_err(in_file)?;
-    let saved = saved.flatten().ok_or_else(|| in_file("it has no users or settings".into()))?;
+    let lacking = || Failure::new(format!("{}: it has no users or settings", file.display()));
+    let saved = read_catalog(file)?.ok_or_else(lacking)?;
     out::note("the cluster has keys, so none is restored: add --replace to restore them too");
     let (counts, begun) = (CopyCounts::default(), Instant::now());
     catalog::restore(cluster, saved, true, &counts).await?;

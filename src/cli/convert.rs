@@ -2,7 +2,7 @@
 
 use super::{Failure, out};
 use crate::{
-    backup::{BackupInput, file::BackupReader},
+    backup::{BackupInput, FileSummary, file::BackupReader, follow::UnfinishedImport},
     common::{permissions, plural::plural},
 };
 use clap::Args;
@@ -50,7 +50,9 @@ pub(super) fn run(arguments: &ConvertArguments) -> Result<(), Failure> {
 
 /// Returns the number of keys.
 fn write(arguments: &ConvertArguments, mut file: File) -> Result<u64, Failure> {
-    let input = BackupInput::once(&arguments.backup)?;
+    let input = BackupInput::repeatable(&arguments.backup)?;
+    let summary = FileSummary::of(&input, false)?;
+    summary.import.into_iter().for_each(UnfinishedImport::report);
     let in_input = |why: String| Failure::new(format!("{}: {why}", input.name));
     let mut reader = BackupReader::open(&input.path).map_err(in_input)?;
     let (mut bytes, mut sum) = (arguments.release.header().into_bytes(), FileChecksum::default());
@@ -58,6 +60,13 @@ fn write(arguments: &ConvertArguments, mut file: File) -> Result<u64, Failure> {
     while let Some(part) = reader.next_part().map_err(in_input)? {
         let mut items = rdb::File::part(part.bytes);
         while let Some(item) = items.next_item().map_err(in_input)? {
+            let item = match item {
+                rdb::FileItem::Key(entry) => match summary.normalize(entry).map_err(in_input)? {
+                    Some(entry) => rdb::FileItem::Key(entry),
+                    None => continue,
+                },
+                other => other,
+            };
             let (is_key, before) = (matches!(item, rdb::FileItem::Key(_)), bytes.len());
             let omission = arguments.release.convert(item, now, &mut bytes);
             if let Some(omission) = omission.map_err(|error| in_input(error.to_string()))? {

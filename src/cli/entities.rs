@@ -1,5 +1,5 @@
-//! `entities`: lists the entity types of the running nodes, and releases message types from
-//! quarantine.
+//! `entities`: lists the entity types of the running nodes, releases message types from quarantine,
+//! and resumes the entities of an unfinished restore.
 
 use super::{
     ClusterPaths, Failure, backlogs,
@@ -9,6 +9,7 @@ use super::{
     status::{self, PolledNode, WRONG_PASSWORD},
 };
 use crate::{
+    backup::{CopyCounts, EntityPause, RestorePhase},
     config::Cluster,
     http::{Backlogs, EntityOverview},
 };
@@ -34,6 +35,8 @@ enum EntitiesAction {
         #[arg(value_name = "TYPE/MESSAGE")]
         message: String,
     },
+    /// Resume the entities and jobs that an unfinished restore has paused, without its other keys.
+    Resume,
 }
 
 pub(super) async fn run(
@@ -41,8 +44,10 @@ pub(super) async fn run(
     paths: &ClusterPaths,
     arguments: &EntitiesArguments,
 ) -> Result<(), Failure> {
-    if let Some(EntitiesAction::Release { message }) = &arguments.action {
-        return release(cluster, message).await;
+    match &arguments.action {
+        Some(EntitiesAction::Release { message }) => return release(cluster, message).await,
+        Some(EntitiesAction::Resume) => return resume(cluster).await,
+        None => {}
     }
     let polled = status::all(cluster, paths).await?;
     let pages = polled.iter().filter_map(|node| node.status.as_ref());
@@ -109,4 +114,12 @@ async fn release(cluster: &Cluster, message: &str) -> Result<(), Failure> {
         return Err(Failure::new(why));
     }
     Ok(out::line(format!("released {message}"))?)
+}
+
+async fn resume(cluster: &Cluster) -> Result<(), Failure> {
+    // No file has this checksum, so a later restore does not take its keys for written.
+    let mut pause = EntityPause::begin(cluster, 0, RestorePhase::Resuming).await?;
+    let counts = CopyCounts::default();
+    pause.end(&counts).await?;
+    Ok(out::line(format!("entities and jobs resumed: {}", counts.resumed.into_inner()))?)
 }

@@ -4,14 +4,17 @@
 //! changes during the import gets one of the values that it had. Anything that is not copied is
 //! reported, and the exit code is then 1.
 
-use super::{Failure, out};
+use super::{
+    Failure, out,
+    restore_online::{OnlineRestore, read_catalog},
+};
 use crate::{
     backup::{
-        CopyCounts, KeySender,
+        BackupInput, CopyCounts, ExistingKeys, FileSummary, KeySender,
         catalog::load_libraries,
         compare::compare,
         database,
-        follow::{FollowOptions, check_not_in_progress, follow},
+        follow::{FollowOptions, check_not_in_progress, finish_without_source, follow},
         key_queue,
         redis::{RedisLogin, RedisServer},
         store_all,
@@ -37,7 +40,8 @@ const REPLAY: &str = "start a server on the append-only files, and import from t
 #[derive(Args, Debug)]
 pub(super) struct ImportArguments {
     /// An RDB file, or HOST:PORT of a running Redis or Valkey; any node of a Redis Cluster.
-    from: String,
+    #[arg(required_unless_present = "finish")]
+    from: Option<String>,
     /// User name for the source server.
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
@@ -66,6 +70,7 @@ pub(super) struct ImportArguments {
     #[arg(long, conflicts_with = "replace")]
     follow: bool,
     /// Switch the writers: ask to stop them, apply their last writes, and compare all keys.
+    /// Without FROM, or if it is unreachable, end the import with the keys that the cluster has.
     #[arg(long, requires = "follow")]
     finish: bool,
     /// Expiries within this time are set while the writers pause; default: 300, plus 1 per 1,000 keys.
@@ -83,24 +88,38 @@ impl ImportArguments {
 }
 
 pub(super) async fn run(cluster: &Cluster, arguments: &ImportArguments) -> Result<(), Failure> {
+    let Some(from) = &arguments.from else { return finish_without_source(cluster, None).await };
     if arguments.reads_cluster() {
-        return migrate(cluster, arguments).await.inspect_err(|_| out::progress(""));
+        return migrate(cluster, from, arguments).await.inspect_err(|_| out::progress(""));
     }
     check_not_in_progress(cluster).await?;
     let (counts, begun) = (CopyCounts::default(), Instant::now());
+    let path = Path::new(from);
+    let existing = if arguments.replace { ExistingKeys::Replace } else { ExistingKeys::Keep };
+    if let Some(summary) = &summary_if_restore_needed(path) {
+        counts.expected.store(summary.keys_to_restore(), Relaxed);
+        let restore = OnlineRestore { cluster, file: path, summary, existing };
+        tokio::select! {
+            restored = restore.run(&counts) => restored?,
+            () = counts.report_progress() => return Ok(()),
+        }
+        let libraries = read_catalog(path)?.map(|it| it.catalog.libraries.0).unwrap_or_default();
+        let codes = libraries.values().map(|library| &library.code);
+        load_libraries(cluster, codes, arguments.replace, &counts).await?;
+        return counts.conclude(begun);
+    }
     let (keys, receiver) = key_queue(&cluster.limits);
-    let path = Path::new(&arguments.from);
     let find = async {
         // Moved here, so that the queue closes when this block ends.
         let keys = keys;
         let libraries = if path.exists() {
             from_file(path, &keys, &counts).await?
         } else {
-            server(&arguments.from, &login(arguments)?)?.fetch(&keys, &counts).await?
+            server(from, &login(arguments)?)?.fetch(&keys, &counts).await?
         };
         load_libraries(cluster, libraries, arguments.replace, &counts).await
     };
-    let store = store_all(cluster, receiver, &counts, arguments.replace);
+    let store = store_all(cluster, receiver, &counts, existing);
     let (found, stored) = tokio::select! {
         ended = async { tokio::join!(find, store) } => ended,
         () = counts.report_progress() => return Ok(()),
@@ -113,6 +132,13 @@ pub(super) async fn run(cluster: &Cluster, arguments: &ImportArguments) -> Resul
             plural(copied, "key")
         ))),
     }
+}
+
+/// Returns the summary of a backup whose entities or deferred expiries a plain copy would damage.
+fn summary_if_restore_needed(path: &Path) -> Option<FileSummary> {
+    let input = path.is_file().then(|| BackupInput::once(path))?.ok()?;
+    let summary = FileSummary::of(&input, false).ok()?;
+    (summary.may_have_entities || summary.import.is_some()).then_some(summary)
 }
 
 /// Queues the keys of a file, and returns its function libraries.
@@ -183,12 +209,16 @@ pub(super) async fn put_entry(entry: FileEntry, keys: &KeySender, counts: &CopyC
     }
 }
 
-async fn migrate(cluster: &Cluster, arguments: &ImportArguments) -> Result<(), Failure> {
-    if Path::new(&arguments.from).exists() {
+async fn migrate(
+    cluster: &Cluster,
+    from: &str,
+    arguments: &ImportArguments,
+) -> Result<(), Failure> {
+    if Path::new(from).exists() {
         return Err(Failure::usage("--follow and --compare need the HOST:PORT of a server"));
     }
     let login = login(arguments)?;
-    let server = server(&arguments.from, &login)?;
+    let server = server(from, &login)?;
     if arguments.follow {
         let window = arguments.window.map(|seconds| Duration::from_secs(seconds.get().into()));
         return follow(cluster, &server, FollowOptions { finish: arguments.finish, window }).await;

@@ -212,6 +212,9 @@ enum Command {
     /// Write one moment of the running cluster to an RDB file for `dynamo restore` or Redis.
     Backup(backup::BackupArguments),
     /// Load the keys of a backup into the cluster.
+    ///
+    /// The file's entities and jobs are paused until all keys are restored. After a failure, repeat
+    /// the command, or run `dynamo entities resume`.
     Restore(backup::RestoreArguments),
     /// Verify a backup file, and report the first damaged part.
     Verify(backup::VerifyArguments),

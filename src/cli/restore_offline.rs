@@ -6,8 +6,9 @@
 use super::{ClusterPaths, Failure, out, owner};
 use crate::{
     backup::{
-        CopyCounts, catalog, database,
+        CopyCounts, FileSummary, catalog, database,
         file::{BackupPart, BackupReader},
+        follow::UnfinishedImport,
     },
     config::Cluster,
 };
@@ -43,7 +44,7 @@ pub(super) async fn restore(
     paths: &ClusterPaths,
     file: &Path,
     only: &[NodeId],
-    expected: u64,
+    summary: &FileSummary,
 ) -> Result<(), Failure> {
     owner::warn_of_other_owner(&paths.data_dir);
     // The directories are those of a new cluster, which has the ring of the file.
@@ -67,11 +68,16 @@ pub(super) async fn restore(
     for id in only {
         cluster.node(*id)?;
     }
-    let counts = Arc::new(CopyCounts { expected: expected.into(), ..CopyCounts::default() });
+    summary.import.into_iter().for_each(UnfinishedImport::report);
+    let summary = *summary;
+    let counts = Arc::new(CopyCounts {
+        expected: summary.keys_to_restore().into(),
+        ..CopyCounts::default()
+    });
     let begun = Instant::now();
     let (counted, file) = (Arc::clone(&counts), file.to_owned());
     let (ring, value_bytes) = (cluster.ring(), cluster.limits.inline_bytes());
-    let fill = spawn_blocking(move || fill(&nodes, &file, &ring, value_bytes, &counted));
+    let fill = spawn_blocking(move || fill(&nodes, &file, &summary, &ring, value_bytes, &counted));
     tokio::select! {
         filled = fill => filled.map_err(|error| Failure::new(error.to_string()))??,
         () = counts.report_progress() => {}
@@ -83,6 +89,7 @@ pub(super) async fn restore(
 fn fill(
     nodes: &[(Settings, PathBuf)],
     file: &Path,
+    summary: &FileSummary,
     ring: &Ring,
     value_bytes: usize,
     counts: &CopyCounts,
@@ -94,7 +101,7 @@ fn fill(
             senders.push(sender);
             threads.push(scope.spawn(move || fill_one(settings, &parts)));
         }
-        let read = read(file, senders, ring, value_bytes, counts);
+        let read = read(file, summary, senders, ring, value_bytes, counts);
         let filled = threads.into_iter().map(|thread| match thread.join() {
             Ok(filled) => filled,
             Err(_) => Err(Failure::new("a restore thread panicked")),
@@ -131,6 +138,7 @@ fn fill_one(settings: &Settings, parts: &Receiver<PartKeys>) -> Result<(), Failu
 /// Sends each part of the file to every node's thread.
 fn read(
     file: &Path,
+    summary: &FileSummary,
     senders: Vec<SyncSender<PartKeys>>,
     ring: &Ring,
     value_bytes: usize,
@@ -148,6 +156,7 @@ fn read(
         let mut all: Vec<_> = rows.into_iter().flatten().map(text).collect();
         let mut part = rdb::File::part(bytes);
         while let Some(entry) = part.next_entry().map_err(in_file)? {
+            let Some(entry) = summary.normalize(entry).map_err(in_file)? else { continue };
             let FileEntry { database: number, key, expires_at, content } = entry;
             let database = database(number).map_err(in_file)?;
             let stored = content.store(expires_at);

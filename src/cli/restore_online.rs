@@ -1,195 +1,164 @@
 //! Online restore: writes the keys of a backup to a running cluster.
 //!
-//! An entity resumes its work as soon as it is written, so its topics and receivers must precede
-//! it. A file without entities is read once.
+//! Entities and jobs are written paused, and resume once the cluster has every key of the file.
 
-use super::{Failure, import::put_entry};
+use super::{Failure, import::put_entry, out};
 use crate::{
     backup::{
-        CopyCounts, catalog,
+        CopyCounts, EntityPause, ExistingKeys, FileSummary, RestorePhase, catalog,
         file::{BackupPart, BackupReader},
+        follow::end_import,
         key_queue, store_all,
     },
     catalog::CatalogBackup,
+    common::program_name,
     config::Cluster,
 };
-use simpledynamo_actors::common::clock::Clock;
-use simpledynamo_data::{
-    entity::topics::is_topic,
-    rdb,
-    types::{KeyData, StoredEntity},
-    value::WallMillis,
-};
-use std::{collections::BTreeSet, path::Path, rc::Rc, sync::atomic::Ordering::Relaxed};
+use simpledynamo_data::{entity::pause, rdb, types::StoredEntity};
+use std::{path::Path, rc::Rc, sync::atomic::Ordering::Relaxed};
 
-/// The order in which keys are written.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// One reading of the file.
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum RestorePass {
-    IdleKeys,
-    FutureTimers,
-    PendingWork,
-}
-
-impl RestorePass {
-    fn of(content: &mut KeyData, now: WallMillis) -> RestorePass {
-        let Some(entity) = content.collection::<StoredEntity>() else {
-            return RestorePass::IdleKeys;
-        };
-        let may_be_due = entity.timers.iter().any(|it| it.at <= now || is_topic(&it.name));
-        if may_be_due || !entity.outbox.is_empty() {
-            RestorePass::PendingWork
-        } else if entity.timers.is_empty() {
-            RestorePass::IdleKeys
-        } else {
-            RestorePass::FutureTimers
-        }
-    }
-}
-
-/// Removes an entity's outbox, timers and subscriptions. Returns false for other types.
-fn remove_work(content: &mut KeyData) -> bool {
-    let Some(entity) = content.collection::<StoredEntity>().map(Rc::make_mut) else { return false };
-    entity.outbox.clear();
-    entity.timers.clear();
-    true
+    /// Overwrites the running entities, so that none of them works.
+    Stop,
+    /// Writes all keys but those of the next pass.
+    Keys,
+    /// Writes the entities that are too close to the size limit for a pause.
+    FullEntities,
 }
 
 pub(super) struct OnlineRestore<'a> {
     pub(super) cluster: &'a Cluster,
     pub(super) file: &'a Path,
-    pub(super) replace: bool,
-    /// Whether entities of the file may overwrite running ones.
-    pub(super) replaces_entities: bool,
+    pub(super) summary: &'a FileSummary,
+    pub(super) existing: ExistingKeys,
 }
 
 impl OnlineRestore<'_> {
-    /// Returns the file's catalog.
-    pub(super) async fn run(&self, counts: &CopyCounts) -> Result<Option<CatalogBackup>, Failure> {
-        if self.replaces_entities {
-            // A running entity would see its topic rewound, or send to a restored receiver. Idle
-            // entities are written twice too, because they can get messages until this pass ends.
-            let stopped = CopyCounts::default();
-            self.copy(&stopped, rdb::may_have_entities, remove_work).await?;
-            counts.failed.fetch_add(stopped.failed.into_inner(), Relaxed);
-        }
-        let now = Clock::system().now().wall;
-        let mut later = BTreeSet::new();
-        let is_idle = |content: &mut KeyData| match RestorePass::of(content, now) {
-            RestorePass::IdleKeys => true,
-            pass => {
-                later.insert(pass);
-                false
+    /// A key that is left out is counted as failed, and keeps the entities paused.
+    pub(super) async fn run(&self, counts: &CopyCounts) -> Result<(), Failure> {
+        if let Some(import) = self.summary.import {
+            import.report();
+            // The cluster's checkpoint would not match the rewound keys.
+            if self.existing == ExistingKeys::Replace {
+                end_import(self.cluster).await?;
             }
-        };
-        let saved_catalog = self.copy(counts, |_| true, is_idle).await?;
-        for pass in later {
-            self.copy(counts, rdb::may_have_entities, |it| RestorePass::of(it, now) == pass)
-                .await?;
         }
-        Ok(saved_catalog)
+        if !self.summary.may_have_entities {
+            return self.copy(RestorePass::Keys, None, counts).await.map(drop);
+        }
+        let checksum = self.summary.checksum;
+        let phase = match (RestorePhase::read(self.cluster, checksum).await?, self.existing) {
+            // Entities have worked since, so a rewind would repeat their messages and jobs.
+            (Some(RestorePhase::Resuming), _) => RestorePhase::Resuming,
+            (_, ExistingKeys::Fail) => RestorePhase::Filling,
+            (_, ExistingKeys::Keep | ExistingKeys::Replace) => RestorePhase::Merging,
+        };
+        let mut pause = EntityPause::begin(self.cluster, checksum, phase).await?;
+        let restored = self.copy_and_resume(&mut pause, phase, counts).await;
+        if restored.is_err() || counts.failed.load(Relaxed) > 0 {
+            pause.abandon().await;
+            out::progress("");
+            out::note(format!(
+                "the restored entities and jobs stay paused: repeat this command, with --replace \
+                 to overwrite existing keys, or run `{} entities resume`",
+                program_name::get()
+            ));
+        }
+        restored
     }
 
-    /// Writes the values that `select` accepts, with its changes. Returns the file's catalog.
+    async fn copy_and_resume(
+        &self,
+        pause: &mut EntityPause<'_>,
+        phase: RestorePhase,
+        counts: &CopyCounts,
+    ) -> Result<(), Failure> {
+        if phase == RestorePhase::Resuming {
+            out::note("an interrupted restore has written all keys, so only its entities resume");
+        } else {
+            if self.existing == ExistingKeys::Replace {
+                // A running entity would see its topic rewound, or send to a restored receiver. The
+                // entities are written twice, because they can get messages until this pass ends.
+                let stopped = CopyCounts::default();
+                self.copy(RestorePass::Stop, Some(pause), &stopped).await?;
+                counts.failed.fetch_add(stopped.failed.into_inner(), Relaxed);
+            }
+            if self.copy(RestorePass::Keys, Some(pause), counts).await? {
+                self.copy(RestorePass::FullEntities, Some(pause), counts).await?;
+            }
+        }
+        if counts.failed.load(Relaxed) == 0 {
+            pause.end(counts).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the file has an entity that cannot be paused.
     async fn copy(
         &self,
+        pass: RestorePass,
+        mut pause: Option<&mut EntityPause<'_>>,
         counts: &CopyCounts,
-        needs_part: fn(&[u8]) -> bool,
-        mut select: impl FnMut(&mut KeyData) -> bool,
-    ) -> Result<Option<CatalogBackup>, Failure> {
+    ) -> Result<bool, Failure> {
         let (keys, receiver) = key_queue(&self.cluster.limits);
-        let mut saved_catalog = None;
+        let bytes_max = self.cluster.limits.inline_bytes();
+        let mut has_full_entity = false;
         let read = async {
             // Moved here, so that the queue closes when this block ends.
             let keys = keys;
-            let in_file = |why: String| Failure::new(format!("{}: {why}", self.file.display()));
-            let mut reader = BackupReader::open(self.file).map_err(in_file)?;
-            while let Some(BackupPart { bytes, .. }) = reader.next_part().map_err(in_file)? {
+            let in_file = in_file(self.file);
+            let mut reader = BackupReader::open(self.file).map_err(&in_file)?;
+            while let Some(BackupPart { bytes, .. }) = reader.next_part().map_err(&in_file)? {
                 // A long run of skipped keys must not make the writers' requests time out.
                 tokio::task::yield_now().await;
-                saved_catalog = catalog::in_part(&bytes).map_err(in_file)?.or(saved_catalog.take());
-                if !needs_part(&bytes) {
+                if pass != RestorePass::Keys && !rdb::may_have_entities(&bytes) {
                     continue;
                 }
+                if let Some(pause) = &mut pause {
+                    pause.check().await?;
+                }
                 let mut part = rdb::File::part(bytes);
-                while let Some(mut entry) = part.next_entry().map_err(in_file)? {
-                    if select(&mut entry.content) && !put_entry(entry, &keys, counts).await {
+                while let Some(entry) = part.next_entry().map_err(&in_file)? {
+                    let entry = self.summary.normalize(entry).map_err(&in_file)?;
+                    let Some(mut entry) = entry else { continue };
+                    let entity = entry.content.collection::<StoredEntity>().map(Rc::make_mut);
+                    let is_selected = match entity {
+                        Some(entity) => {
+                            let is_full = !pause::pause_within(entity, bytes_max);
+                            has_full_entity |= is_full;
+                            if is_full && pass == RestorePass::Stop {
+                                entity.outbox.clear();
+                                entity.timers.clear();
+                                pause::pause_within(entity, bytes_max);
+                            }
+                            pass == RestorePass::Stop
+                                || is_full == (pass == RestorePass::FullEntities)
+                        }
+                        None => pass == RestorePass::Keys,
+                    };
+                    if is_selected && !put_entry(entry, &keys, counts).await {
                         return Ok(());
                     }
                 }
             }
             Ok::<_, Failure>(())
         };
-        let store = store_all(self.cluster, receiver, counts, self.replace);
+        let store = store_all(self.cluster, receiver, counts, self.existing);
         let (read, stored) = tokio::join!(read, store);
-        read.and(stored).map(|()| saved_catalog)
+        stored.and(read).map(|()| has_full_entity)
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{
-        backup::{KeysPage, file::BackupWriter},
-        fake_server::{cluster_of, serve},
-    };
-    use simpledynamo_data::{
-        entity::{OutgoingMessage, Timer, subscriptions},
-        types::LiveKey,
-        value::database::Database,
-    };
+fn in_file(file: &Path) -> impl Fn(String) -> Failure {
+    move |why| Failure::new(format!("{}: {why}", file.display()))
+}
 
-    /// Restores a file in the worst order. Returns the written keys, with a `+` for pending work.
-    async fn writes(replace: bool) -> String {
-        let entity = |outbox: Vec<OutgoingMessage>, timers: Vec<Timer>| {
-            let outbox = outbox.into();
-            KeyData::Entity(Rc::new(StoredEntity { outbox, timers, ..StoredEntity::default() }))
-        };
-        let message = OutgoingMessage { message: "Work".into(), ..OutgoingMessage::default() };
-        let timer = |at| Timer { at, message: "Work".into(), ..Timer::default() };
-        let subscription = subscriptions::timer(b"@topic/t/a", "Work", Some(1));
-        let mut fragment = rdb::FragmentWriter::default();
-        for (key, content) in [
-            ("subscriber", entity(vec![], vec![subscription])),
-            ("sender", entity(vec![message], vec![])),
-            ("due", entity(vec![], vec![timer(1)])),
-            ("later", entity(vec![], vec![timer(u64::MAX / 2)])),
-            ("idle", entity(vec![], vec![])),
-            ("@topic/t/a", KeyData::Text("v".into())),
-        ] {
-            let mut live = LiveKey { content, expires_at: None };
-            fragment.add(Database::ZERO, key.as_bytes(), &mut live).unwrap();
-        }
-        let (bytes, keys) = fragment.end();
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let mut writer = BackupWriter::new(file.as_file()).unwrap();
-        writer.add(&KeysPage { bytes, keys }).unwrap();
-        writer.end().unwrap();
-
-        let (sender, written) = std::sync::mpsc::channel::<String>();
-        let node = serve(move |words| {
-            if words[0] == "RESTORE" {
-                let mark = if words[3].contains("Work") { "+" } else { "" };
-                sender.send(format!("{}{mark}", words[1])).unwrap();
-            }
-            std::future::ready("+PONG\r\n")
-        });
-        let cluster = &cluster_of(&[node.await]);
-        let counts = CopyCounts::default();
-        let restore =
-            OnlineRestore { cluster, file: file.path(), replace, replaces_entities: replace };
-        restore.run(&counts).await.unwrap();
-        assert_eq!(counts.copied.into_inner(), keys);
-        Vec::from_iter(written.try_iter()).join(" ")
-    }
-
-    #[tokio::test]
-    async fn entities_with_pending_work_are_written_last() {
-        assert_eq!(writes(false).await, "idle @topic/t/a later+ subscriber+ sender+ due+");
-    }
-
-    #[tokio::test]
-    async fn running_entities_stop_before_a_topic_is_replaced() {
-        let expected = format!("subscriber sender due later idle {}", writes(false).await);
-        assert_eq!(writes(true).await, expected);
-    }
+/// Returns the file's catalog, which is at the start of the first part.
+pub(super) fn read_catalog(file: &Path) -> Result<Option<CatalogBackup>, Failure> {
+    let first = BackupReader::open(file).and_then(|mut it| it.next_part());
+    first
+        .and_then(|it| it.map_or(Ok(None), |it| catalog::in_part(&it.bytes)))
+        .map_err(in_file(file))
 }

@@ -39,6 +39,7 @@ mod pipelines;
 mod queues;
 mod recovery;
 mod restart;
+mod restores;
 mod ring_changes;
 mod ring_features;
 mod scripts;
@@ -48,6 +49,7 @@ mod simulate;
 mod snapshot_backups;
 mod stalls;
 mod torture;
+mod unfinished_imports;
 mod workers;
 
 /// The nodes' allocator. It also speeds up the allocation-heavy simulations.

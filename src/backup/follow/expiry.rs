@@ -63,12 +63,20 @@ pub(super) fn original_of_field(stored: u64) -> Option<u64> {
 }
 
 pub(super) fn defer_fields(content: &mut KeyData) -> Result<(), String> {
+    map_fields(content, defer_field)
+}
+
+pub(super) fn restore_fields(content: &mut KeyData) -> Result<(), String> {
+    map_fields(content, |at| Ok(original_of_field(at).unwrap_or(at)))
+}
+
+fn map_fields(content: &mut KeyData, map: fn(u64) -> Result<u64, String>) -> Result<(), String> {
     let Some(hash) = content.collection::<Hash>().filter(|it| it.has_expiries()) else {
         return Ok(());
     };
     let mut fields = hash.all_with_expiries().map_err(|error| error.to_string())?;
     for at in fields.iter_mut().filter_map(|(_, _, at)| at.as_mut()) {
-        *at = defer_field(*at)?;
+        *at = map(*at)?;
     }
     *hash = Rc::new(Hash::with_expiries(fields).map_err(|error| error.to_string())?);
     Ok(())

@@ -15,7 +15,11 @@ mod target;
 mod tests;
 mod ties;
 mod translate;
+mod unfinished;
 mod wire;
+
+pub(super) use target::scan_page;
+pub(crate) use unfinished::{UnfinishedImport, end_import, finish_without_source};
 
 use super::{Servers, call_until_admitted, compare::compare, redis::RedisServer, reply_timeout};
 use crate::{
@@ -92,7 +96,12 @@ pub(crate) async fn follow(
     server: &RedisServer<'_>,
     options: FollowOptions,
 ) -> Result<(), Failure> {
-    let source = SourceState::of(server).await?;
+    let source = match SourceState::of(server).await {
+        Err(failure) if options.finish && !server.is_listening().await => {
+            return finish_without_source(cluster, Some(failure)).await;
+        }
+        source => source?,
+    };
     if source.backlog_bytes < BACKLOG_BYTES_MIN {
         out::note(format!(
             "the import cannot resume if it misses more than {} bytes of writes: raise \
@@ -124,9 +133,7 @@ pub(crate) async fn follow(
             (stream, None)
         }
         ImportPhase::Finishing => {
-            retry(|| deferred.scan(cluster)).await?;
-            deferred.restore_all(&mut follower.target).await?;
-            follower.target.delete_checkpoint().await?;
+            unfinished::restore_expiries(&mut follower.target).await?;
             // Writers may have returned to the source meanwhile, so the comparison comes first.
             compare(cluster, server, || Ok(())).await?;
             return Ok(say(COMPLETE)?);
@@ -197,7 +204,8 @@ fn check_resumable(
         }
         ImportPhase::Following if !source.continues(&checkpoint.position) => Err(format!(
             "the server lacks the stream of this import: check its address. If that is right, the \
-             server has restarted or has reached repl-backlog-ttl. {START_AGAIN}"
+             server has restarted or has reached repl-backlog-ttl. {START_AGAIN}. If the server \
+             has lost its data, run `import --follow --finish` without an address instead"
         )),
         ImportPhase::Finishing if !finish => Err("the import is at its end: add --finish".into()),
         _ => Ok(()),

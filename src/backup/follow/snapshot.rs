@@ -154,7 +154,11 @@ async fn store_paged(
     let temporary = target.cluster.ring().groups().temporary_name(&stored, &suffix);
     let key = mem::replace(&mut dumped.key, temporary.into());
     if let Some(paged) = &dumped.paged {
-        store_large((target.cluster, 0), (&dumped, paged), counts, false).await?;
+        let refused = store_large((target.cluster, 0), (&dumped, paged), counts, false).await?;
+        // Only an earlier attempt can have written a key of this name.
+        if refused.is_some() {
+            counts.stored(dumped.expires_at);
+        }
     }
     let rename = TargetCommand::new(dumped.database, &[b"RENAME", &dumped.key, &key]);
     let renamed = target.commit(&[rename], |_| ()).await.map(drop).map_err(Failure::from);

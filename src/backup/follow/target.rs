@@ -77,7 +77,7 @@ fn checked(reply: Reply) -> Result<Reply, TargetError> {
 }
 
 /// Splits the reply of a scan into its next cursor, if it has one, and its names.
-pub(super) fn scan_page(reply: &Reply) -> Result<(Option<Vec<u8>>, Vec<Bytes>), Failure> {
+pub(crate) fn scan_page(reply: &Reply) -> Result<(Option<Vec<u8>>, Vec<Bytes>), Failure> {
     let Reply::Array(parts) = reply else { return Err(unexpected(reply)) };
     let [Reply::Bulk(Some(next)), Reply::Array(names)] = &parts[..] else {
         return Err(unexpected(reply));
@@ -143,7 +143,7 @@ impl<'a> Target<'a> {
     }
 
     /// Returns whether an import is in progress.
-    async fn read_checkpoint(&mut self) -> Result<bool, Failure> {
+    pub(super) async fn read_checkpoint(&mut self) -> Result<bool, Failure> {
         self.stored = match self.read_one(Database::ZERO, &[b"GET", CHECKPOINT_KEY]).await? {
             Reply::Bulk(value) => value,
             other => return Err(unexpected(&other)),

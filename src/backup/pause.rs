@@ -1,0 +1,212 @@
+//! The pause of entities during an online restore.
+//!
+//! A restore writes each entity [paused](simpledynamo_data::entity::pause), and resumes all of them
+//! after its last key. Meanwhile [`RESTORE_KEY`] has its phase, its file's checksum and a random
+//! number. That key shows the pause in `status`, tells a repetition where to continue, and lets a
+//! restore notice another one.
+
+use super::{
+    CopyCounts,
+    follow::scan_page,
+    pipeline::{Pipeline, UNKNOWN_SUBCOMMAND},
+    replicas::unexpected,
+};
+use crate::{client::Reply, common::printable::quoted, config::Cluster, local::failure::Failure};
+use bytes::Bytes;
+use futures::future::try_join_all;
+use simpledynamo_data::{
+    entity::pause::RESTORE_KEY, operation::UNKNOWN_AT_COORDINATOR, value::database::Database,
+};
+use std::{io, mem, sync::atomic::Ordering::Relaxed};
+
+const KEY: &[u8] = RESTORE_KEY.as_bytes();
+/// The number of connections that resume entities concurrently.
+const WORKERS: usize = 8;
+const PAGE_KEYS: &[u8] = b"1000";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RestorePhase {
+    /// The restore writes keys into a cluster that was empty.
+    Filling,
+    /// The restore writes keys beside or over existing ones.
+    Merging,
+    /// All keys are written, and some entities may work.
+    Resuming,
+}
+
+impl RestorePhase {
+    /// The start of the value of [`RESTORE_KEY`].
+    fn prefix(self, checksum: u64) -> String {
+        let name = match self {
+            RestorePhase::Filling => "filling",
+            RestorePhase::Merging => "merging",
+            RestorePhase::Resuming => "resuming",
+        };
+        format!("{name} {checksum:016x} ")
+    }
+
+    /// The phase of an unfinished restore of the file with this checksum.
+    pub(crate) async fn read(cluster: &Cluster, checksum: u64) -> Result<Option<Self>, Failure> {
+        let mut pipeline = Pipeline::connect(cluster, 0).await?;
+        let Reply::Bulk(Some(value)) = pipeline.call(Database::ZERO, &[b"GET", KEY]).await? else {
+            return Ok(None);
+        };
+        let all = [RestorePhase::Filling, RestorePhase::Merging, RestorePhase::Resuming];
+        Ok(all.into_iter().find(|phase| value.starts_with(phase.prefix(checksum).as_bytes())))
+    }
+}
+
+pub(crate) struct EntityPause<'a> {
+    cluster: &'a Cluster,
+    pipeline: Pipeline<'a>,
+    checksum: u64,
+    owner: u64,
+    phase: RestorePhase,
+}
+
+impl<'a> EntityPause<'a> {
+    /// Begins a pause, or takes over that of another process.
+    pub(crate) async fn begin(
+        cluster: &'a Cluster,
+        checksum: u64,
+        phase: RestorePhase,
+    ) -> Result<EntityPause<'a>, Failure> {
+        let mut pipeline = Pipeline::connect(cluster, 0).await?;
+        // The key is no entity, so this only proves that the pause can be ended.
+        let probe = pipeline.call(Database::ZERO, &[b"DYNAMO", b"RESUME", KEY, b"LOCAL"]).await;
+        probe.map_err(|why| match why.to_string() {
+            why if why.starts_with(UNKNOWN_SUBCOMMAND) => Failure::new(
+                "no node can pause entities: upgrade a node, or use the program of the nodes",
+            ),
+            why => Failure::new(format!("the cluster cannot pause entities: {why}")),
+        })?;
+        let owner = getrandom::u64().map_err(io::Error::other)?;
+        let mut pause = EntityPause { cluster, pipeline, checksum, owner, phase };
+        pause.write(&[]).await?;
+        Ok(pause)
+    }
+
+    fn value(&self) -> String {
+        format!("{}{:016x}", self.phase.prefix(self.checksum), self.owner)
+    }
+
+    async fn write(&mut self, condition: &[&[u8]]) -> Result<(), Failure> {
+        let value = self.value();
+        let command = [&[b"SET", KEY, value.as_bytes()], condition].concat();
+        self.pipeline.call(Database::ZERO, &command).await.map(drop)
+    }
+
+    /// Fails if the pause has been taken over or ended.
+    pub(crate) async fn check(&mut self) -> Result<(), Failure> {
+        let stored = self.pipeline.call(Database::ZERO, &[b"GET", KEY]).await?;
+        if stored == Reply::Bulk(Some(self.value().into_bytes())) {
+            return Ok(());
+        }
+        Err(Failure::new("another restore, `entities resume` or FLUSHALL has interfered"))
+    }
+
+    /// Gives up, and keeps the pause visible even if another process has ended it meanwhile.
+    pub(crate) async fn abandon(mut self) {
+        self.phase = RestorePhase::Merging;
+        // Best effort: the caller reports the cause.
+        let _ = self.write(&[b"NX"]).await;
+    }
+
+    /// Resumes all entities and jobs of the cluster.
+    pub(crate) async fn end(&mut self, counts: &CopyCounts) -> Result<(), Failure> {
+        let before = self.value();
+        self.phase = RestorePhase::Resuming;
+        self.write(&[b"IFEQ", before.as_bytes()]).await?;
+        let workers = (0..WORKERS).map(|index| Pipeline::connect(self.cluster, index));
+        let mut workers = try_join_all(workers).await?;
+        for database in Database::all() {
+            // A scan would walk the keys of all databases.
+            let is_empty = self.pipeline.call(database, &[b"DBSIZE"]).await? == Reply::Integer(0);
+            let mut cursor = (!is_empty).then(|| b"0".to_vec());
+            while let Some(from) = cursor {
+                let scan: [&[u8]; 8] =
+                    [b"SCAN", &from, b"COUNT", PAGE_KEYS, b"MATCH", b"*/*", b"TYPE", b"entity"];
+                let (next, keys) = scan_page(&self.pipeline.call(database, &scan).await?)?;
+                self.check().await?;
+                let shares = keys.chunks(keys.len().div_ceil(WORKERS).max(1));
+                let shares = workers.iter_mut().zip(shares);
+                try_join_all(shares.map(|(worker, keys)| resume(worker, database, keys, counts)))
+                    .await?;
+                cursor = next;
+            }
+        }
+        self.check().await?;
+        let value = self.value();
+        self.pipeline.call(Database::ZERO, &[b"DELIFEQ", KEY, value.as_bytes()]).await.map(drop)
+    }
+}
+
+async fn resume(
+    pipeline: &mut Pipeline<'_>,
+    database: Database,
+    keys: &[Bytes],
+    counts: &CopyCounts,
+) -> Result<(), Failure> {
+    let mut left = Vec::from_iter(keys);
+    for option in [None, Some(&b"LOCAL"[..])] {
+        let keys = mem::take(&mut left);
+        let commands = keys
+            .iter()
+            .map(|key| Vec::from_iter([&b"DYNAMO"[..], b"RESUME", key].into_iter().chain(option)));
+        let outcomes = pipeline.call_all(database, &Vec::from_iter(commands)).await?;
+        for (key, outcome) in keys.into_iter().zip(outcomes) {
+            match outcome.reply {
+                Reply::Integer(count) => {
+                    _ = counts.resumed.fetch_add(count.unsigned_abs(), Relaxed)
+                }
+                Reply::Error(why) if why == UNKNOWN_AT_COORDINATOR && option.is_none() => {
+                    left.push(key);
+                }
+                Reply::Error(why) => {
+                    return Err(Failure::new(format!("{} cannot be resumed: {why}", quoted(key))));
+                }
+                other => return Err(unexpected(&other)),
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fake_server::{cluster_of, serve};
+    use std::future::ready;
+
+    #[tokio::test]
+    async fn a_pause_begins_only_if_some_node_can_end_it() {
+        let older = serve(|words| match words.join(" ").as_str() {
+            "DYNAMO RESUME @entities/restore LOCAL" => {
+                ready("-ERR unknown subcommand 'RESUME'\r\n")
+            }
+            _ => ready("+PONG\r\n"),
+        });
+        let older = older.await;
+        let newer = serve(|_| ready("+PONG\r\n")).await;
+        let mixed = cluster_of(&[older, newer]);
+        assert!(EntityPause::begin(&mixed, 1, RestorePhase::Filling).await.is_ok());
+        let old = cluster_of(&[older]);
+        let failure = EntityPause::begin(&old, 1, RestorePhase::Filling).await.err().unwrap();
+        assert!(failure.to_string().contains("upgrade a node"), "{failure}");
+    }
+
+    #[tokio::test]
+    async fn a_key_with_an_older_coordinator_is_resumed_at_the_newer_node() {
+        let node = serve(|words| match words.join(" ").as_str() {
+            "DYNAMO RESUME a/1" | "DYNAMO RESUME a/2 LOCAL" => ready(":1\r\n"),
+            "DYNAMO RESUME a/2" => ready("-ERR this node does not know the command\r\n"),
+            _ => ready("+PONG\r\n"),
+        });
+        let cluster = cluster_of(&[node.await]);
+        let mut pipeline = Pipeline::connect(&cluster, 0).await.unwrap();
+        let counts = CopyCounts::default();
+        let keys = ["a/1".into(), "a/2".into()];
+        resume(&mut pipeline, Database::ZERO, &keys, &counts).await.unwrap();
+        assert_eq!(counts.resumed.into_inner(), 2);
+    }
+}
