@@ -11,6 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const OLD_JOB_MILLIS: u64 = 30_000;
 /// A large lag causes a warning after this many seconds.
 const FAR_SECONDS: u64 = 5;
+const PAUSED: &str = "a restore has paused its entities and jobs; if it has ended, repeat it, or \
+                      run `entities resume`";
 
 /// The jobs of one name. A part of `/status`, whose fields may only be added.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,7 +101,8 @@ impl Backlogs {
         lags.values_mut().for_each(|it| it.subscribers = it.subscribers.div_ceil(replicas));
         let mut all =
             Backlogs { jobs, subscribers: lags.into_values().collect(), warnings: Vec::new() };
-        all.warnings = all.find_warnings(nodes);
+        all.warnings = all.find_warnings(nodes.clone());
+        all.warnings.extend(nodes.flatten().any(|status| status.paused).then(|| PAUSED.to_owned()));
         all
     }
 

@@ -15,7 +15,7 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use simpledynamo_actors::messages::LocalGet;
 use simpledynamo_data::entity::{
-    DEAD_LETTERS, EntityTypes, QUARANTINE, subscriptions::SubscriberLag,
+    DEAD_LETTERS, EntityTypes, QUARANTINE, pause::RESTORE_KEY, subscriptions::SubscriberLag,
 };
 use std::{collections::BTreeMap, time::UNIX_EPOCH};
 use tokio::time::timeout;
@@ -34,6 +34,8 @@ pub struct EntityStatus {
     pub dead_letters: u64,
     /// Message types in quarantine. 0 unless the node is a replica of their list.
     pub quarantined: u64,
+    /// Whether a restore has paused entities. False unless the node is a replica of its key.
+    pub paused: bool,
     /// By `TYPE/MESSAGE`, the field, variant or version that the node's program has recently lacked.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub unreadable: BTreeMap<String, String>,
@@ -49,14 +51,14 @@ pub struct EntityStatus {
 
 impl EntityStatus {
     pub(super) async fn read(state: &HttpState) -> EntityStatus {
-        let count = async |key: &str| {
+        let read = async |key: &str| {
             if !state.node.ring.get().replicas_of(key.as_bytes()).contains(&state.settings.me) {
                 return None;
             }
             let record = state.node.local_get.send(LocalGet { key: key.into() });
-            let record = timeout(RESPONSE_TIMEOUT, record).await.ok()?.ok()??;
-            elements(&record.datum).map(|count| count as u64)
+            timeout(RESPONSE_TIMEOUT, record).await.ok()?.ok()?
         };
+        let count = async |key: &str| elements(&read(key).await?.datum).map(|count| count as u64);
         let types = state.settings.entities.iter().map(|entity| {
             let messages = entity.messages.iter().map(|message| message.name.to_owned());
             (entity.name.to_owned(), messages.collect())
@@ -72,6 +74,7 @@ impl EntityStatus {
             waiting,
             dead_letters: count(DEAD_LETTERS).await.unwrap_or(0),
             quarantined: count(QUARANTINE).await.unwrap_or(0),
+            paused: read(RESTORE_KEY).await.is_some_and(|record| record.datum.value().is_some()),
             unreadable: unreadable(state.settings.entities),
             awaited: state.node.metrics.awaited_messages.current().into_keys().collect(),
         }

@@ -215,6 +215,9 @@ fn supervision(out: &mut Exposition, entities: &EntityStatus) {
     out.gauge("dynamo_dead_letters", help, entities.dead_letters);
     let help = "Message types in quarantine, as this node's replica has them; 0 at other nodes.";
     out.gauge("dynamo_quarantined_message_types", help, entities.quarantined);
+    let help =
+        "1 while a restore has paused entities, as this node's replica has it; 0 at other nodes.";
+    out.gauge("dynamo_entities_paused", help, u64::from(entities.paused));
     let help = "Entities and jobs stored here whose outgoing message, timer or job is due.";
     let mut waiting = out.gauges("dynamo_entity_waiting_keys", help);
     let types = entities.types.keys().chain(entities.waiting.keys());

@@ -41,6 +41,7 @@ mod multicast;
 mod references;
 mod remote_actors;
 mod remote_supervision;
+mod restores;
 mod ring_changes;
 #[path = "../seeds/mod.rs"]
 mod seeds;
