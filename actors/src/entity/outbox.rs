@@ -30,9 +30,9 @@ pub(crate) use replicas::Replicas;
 use crate::{
     broken::{Rule, is_broken},
     common::{clock::Clock, log_limit::LogLimiter, metrics::Metrics, peer_status::PeerStatuses},
-    execution::{DelegationRequest, Executor},
+    execution::Executor,
     flow::SpanLog,
-    messages::{FromNode, LocalGet},
+    messages::{DelegationRequest, FromNode, LocalGet},
     replica::{
         timer_index::{DueEntry, TimerIndex},
         watchers::WatchNotifier,

@@ -4,7 +4,7 @@ use super::{Executor, batch::GroupOptions, certain};
 use crate::{
     broken::{Rule, is_broken},
     flow::CommandTrace,
-    messages::errors,
+    messages::{DelegationRequest, Origin, errors},
     transaction::{ABANDONED, CANCELLED},
 };
 use simpledynamo_data::{
@@ -17,45 +17,12 @@ use simpledynamo_protocol::{
     message::delegations::EntityCommand,
     outcome::{CommandError, Outcome, Refusal, RefusalCause},
 };
-use tokio::sync::{
-    mpsc::{self, error::TrySendError},
-    oneshot,
-};
-
-/// The most commands that wait for their delegation to begin.
-const QUEUED_MAX: usize = 8_192;
+use tokio::sync::{mpsc::error::TrySendError, oneshot};
 
 const QUEUE_FULL: Refusal = Refusal::new(
     RefusalCause::Busy,
     "BUSY - not applied: too many messages wait for a node with another program, try again",
 );
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Origin {
-    /// A caller waits for the message, and gets its refusal.
-    Client,
-    /// The outbox has the message, and repeats it after any error.
-    Stored,
-}
-
-pub(crate) struct DelegationRequest {
-    pub(crate) origin: Origin,
-    pub(crate) command: EntityCommand,
-    /// This node's decline.
-    pub(crate) decline: Decline,
-    pub(crate) reply: oneshot::Sender<Outcome>,
-}
-
-/// The queue of the node's task that asks the peers. The default has no such task.
-#[derive(Clone, Default)]
-pub struct Delegator(Option<mpsc::Sender<DelegationRequest>>);
-
-impl Delegator {
-    pub(crate) fn channel() -> (Delegator, mpsc::Receiver<DelegationRequest>) {
-        let (sender, requests) = mpsc::channel(QUEUED_MAX);
-        (Delegator(Some(sender)), requests)
-    }
-}
 
 impl Executor {
     /// Runs a peer's transaction. The reply may be a [`Decline`].

@@ -16,8 +16,6 @@ mod single_key;
 
 pub use caller::Caller;
 pub use connection::{CONCURRENT_WINDOW, CommandState, Connection};
-pub use delegation::Delegator;
-pub(crate) use delegation::{DelegationRequest, Origin};
 pub use guard::StartGuard;
 pub use multi_key::{KEYS_IN_FLIGHT, too_long};
 

@@ -1,12 +1,10 @@
 //! Single-key commands: one request to the router. A command that meets a locked key waits, and one
 //! that its coordinator cannot execute continues as a transaction.
 
-use super::{
-    Executor, Origin, batch::GroupOptions, certain, delegation::has_handler, listing_request,
-};
+use super::{Executor, batch::GroupOptions, certain, delegation::has_handler, listing_request};
 use crate::{
     flow::{ClientSpans, CommandTrace, delivery::observer},
-    messages::{Completed, Verdict, errors},
+    messages::{Completed, Origin, Verdict, errors},
     transaction::{ABANDONED, CANCELLED, Doubt, key_answer},
 };
 use futures::future::LocalBoxFuture;
@@ -234,10 +232,11 @@ impl Executor {
     /// Ends a client's messages. A decline that is left is that of all nodes, and so a refusal.
     fn end_messages(&self, key: &Key, command: &Command, outcome: Outcome) -> Outcome {
         let decline = outcome.as_ref().ok().and_then(Decline::of);
-        let outcome = decline.map_or(outcome, |decline| {
-            let unknown = || unknown_message(key, command, self.context());
-            Err(decline.into_reason().unwrap_or_else(unknown).into())
-        });
+        let outcome = match decline.map(Decline::into_reason) {
+            None => outcome,
+            Some(Some(reason)) => Ok(Frame::Error(reason)),
+            Some(None) => Err(unknown_message(key, command, self.context()).into()),
+        };
         self.record_spans(command, outcome)
     }
 

@@ -5,6 +5,7 @@
 
 mod batch;
 mod clients;
+mod delegation;
 pub mod errors;
 #[doc(hidden)]
 mod internal;
@@ -18,6 +19,9 @@ mod trace;
 
 pub use batch::{MessageBatch, MessageBatcher};
 pub use clients::{ClientLinks, SendToPeers};
+#[doc(hidden)]
+pub use delegation::Delegator;
+pub(crate) use delegation::{DelegationRequest, Origin};
 #[doc(hidden)]
 pub use internal::*;
 #[doc(hidden)]
@@ -464,7 +468,7 @@ pub struct NodeHandle {
     #[doc(hidden)]
     pub command_log: CommandLog,
     #[doc(hidden)]
-    pub delegator: crate::execution::Delegator,
+    pub delegator: Delegator,
     #[doc(hidden)]
     pub is_any_disk_full: Arc<dyn Fn() -> bool + Send + Sync>,
     /// The dependencies of a front end's transactions.

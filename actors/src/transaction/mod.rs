@@ -43,9 +43,8 @@ use crate::{
         expiration_feed::ExpirationFeed,
         metrics::Metrics,
     },
-    execution::Delegator,
     flow::{BatchTrace, CommandLog},
-    messages::{NodeHandle, Routers, TransactionDeps, errors::NOT_ADMITTED},
+    messages::{Delegator, NodeHandle, Routers, TransactionDeps, errors::NOT_ADMITTED},
 };
 use bytes::Bytes;
 use cleanup::CLEANUP_BATCH_DELAY;

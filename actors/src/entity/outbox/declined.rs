@@ -3,7 +3,7 @@
 //! Each node gets them in turn. A message fails for its type only after all have just declined it.
 
 use super::{DeliveryProgress, Outbox, Turn, declared, waits::Queue};
-use crate::execution::{Executor, Origin};
+use crate::{execution::Executor, messages::Origin};
 use bytes::Bytes;
 use simpledynamo_data::{
     entity::{

@@ -11,8 +11,9 @@ use super::{
 use crate::{
     bridge::BridgeSender,
     broken::{Rule, is_broken},
-    execution::{DelegationRequest, Executor, Origin},
+    execution::Executor,
     flow::Cause,
+    messages::{DelegationRequest, Origin},
     transaction::RecentKeys,
 };
 use simpledynamo_data::{
