@@ -33,6 +33,8 @@ pub(super) struct ClusterFile {
     pub(super) reads: Setting<String>,
     #[serde(default, deserialize_with = "texts")]
     pub(super) patient_libraries: Setting<Vec<String>>,
+    #[serde(default, deserialize_with = "texts")]
+    pub(super) patient_keys: Setting<Vec<String>>,
     pub(super) request_timeout: Setting<TimeText>,
     pub(super) hedge_after: Setting<TimeText>,
     pub(super) deadline: Setting<TimeText>,

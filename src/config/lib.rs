@@ -173,6 +173,8 @@ pub struct Cluster {
     pub deadline: Duration,
     /// The prefixes of the client libraries' names whose repeatable commands wait through an outage.
     pub patient_libraries: Vec<String>,
+    /// The glob patterns of the keys whose commands wait.
+    pub patient_keys: Vec<String>,
     /// Age at which a tombstone that all replicas hold may be removed.
     pub tombstone_grace: Duration,
     /// How long a stop waits for the tasks and running jobs of a node's program.

@@ -15,6 +15,7 @@ impl Cluster {
             ("hedge_after", time(self.hedge_after)),
             ("deadline", time(self.deadline)),
             ("patient_libraries", format!("{:?}", self.patient_libraries)),
+            ("patient_keys", format!("{:?}", self.patient_keys)),
             ("tombstone_grace", time(self.tombstone_grace)),
             ("stop_timeout", time(self.stop_timeout)),
             ("durability", word(&self.durability)),

@@ -78,6 +78,7 @@ fn shipped_file_is_the_defaults() {
         hedge_after: Duration::from_millis(10),
         deadline: Duration::from_secs(2),
         patient_libraries: vec!["redis-py".to_owned(), "valkey-py".to_owned()],
+        patient_keys: ["rq:*", "celery", "celery??[0-9]", "celery-task*-meta-*", "_kombu.binding.*", "*.celery.pidbox*", "unacked*"].map(str::to_owned).into(),
         tombstone_grace: Duration::from_secs(3600),
         stop_timeout: Duration::from_secs(20),
         durability: Durability::Sync,
@@ -95,7 +96,9 @@ fn shipped_file_is_the_defaults() {
     assert_eq!(shipped, expected);
     // A file with only the nodes gives the same result, but keeps the replies of older releases.
     let nodes_only = &SHIPPED[SHIPPED.find("\n[[node]]").unwrap()..];
-    assert_eq!(parse(nodes_only).unwrap(), Cluster { patient_libraries: Vec::new(), ..expected });
+    let patient_keys = vec!["*".to_owned()];
+    let older = Cluster { patient_libraries: Vec::new(), patient_keys, ..expected };
+    assert_eq!(parse(nodes_only).unwrap(), older);
 }
 
 #[test]

@@ -139,6 +139,7 @@ pub(super) fn cluster(
         hedge_after: times.hedge,
         deadline: times.deadline,
         patient_libraries: patient_libraries(&raw.patient_libraries)?,
+        patient_keys: or(&raw.patient_keys, vec!["*".to_owned()]),
         tombstone_grace: times.grace,
         stop_timeout: stop_timeout(&raw.stop_timeout)?,
         durability: durability(&raw.durability)?,

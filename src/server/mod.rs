@@ -221,6 +221,7 @@ async fn start_node(
             nodes: announced.subscribe(),
         },
         patient_libraries: cluster.patient_libraries.clone(),
+        patient_keys: cluster.patient_keys.clone(),
         entities,
         tls: client_tls,
         internal: http_settings.commands.clone(),

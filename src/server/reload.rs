@@ -162,6 +162,7 @@ impl Reload {
             ("tombstone_grace", now.tombstone_grace != next.tombstone_grace),
             ("stop_timeout", now.stop_timeout != next.stop_timeout),
             ("patient_libraries", now.patient_libraries != next.patient_libraries),
+            ("patient_keys", now.patient_keys != next.patient_keys),
             ("durability", now.durability != next.durability),
             ("sync_method", now.sync_method != next.sync_method),
             ("workers", now.workers != next.workers),

@@ -2,15 +2,16 @@
 //!
 //! Celery and RQ outlast a time-out or a closed connection, but no error reply. A library answers
 //! both by sending its whole pipeline again. A pipeline is therefore patient only while all its
-//! commands can be repeated without harm. Any other gets the usual errors.
+//! commands can be repeated without harm, and name only the keys of the queues. Any other gets the
+//! usual errors.
 
 use super::{Client, parser::Request, socket::ClientTransport};
 use crate::{
-    execute::idempotence::{REMOVALS, STORES},
+    execute::{acl::touched, idempotence::{REMOVALS, STORES}},
     state::{Session, Spec, session::Replies},
 };
 use bytes::Bytes;
-use simpledynamo_data::common::args;
+use simpledynamo_data::common::{args, glob};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -43,6 +44,8 @@ pub(super) struct CurrentPipeline {
     repetition: Repetition,
     /// The bytes received when the connection was last idle.
     received: u64,
+    /// Whether the last command with keys had only patient ones.
+    follows_patient_key: bool,
 }
 
 /// Whether a write has an option with which its repetition has another effect, or denies the first.
@@ -108,16 +111,33 @@ impl<S: ClientTransport> Client<S> {
                 .zip(Some(args)),
             Request::TooLarge { .. } => None,
         };
+        // A client without replies repeats nothing.
+        let call = call.filter(|_| self.session.replies == Replies::On);
+        let has_patient_keys = call.and_then(|(spec, args)| self.has_patient_keys(spec, args));
         let pipeline = &mut self.current_pipeline;
         pipeline.repetition = match call {
-            // A client without replies repeats nothing.
-            Some((spec, args)) if self.session.replies == Replies::On => {
+            Some((spec, args)) if has_patient_keys != Some(false) => {
                 pipeline.repetition.after(&self.session, spec, args)
             }
             _ => Repetition::Harmful,
         };
-        let is_patient = pipeline.repetition != Repetition::Harmful;
+        pipeline.follows_patient_key = has_patient_keys.unwrap_or(pipeline.follows_patient_key);
+        let is_patient = pipeline.repetition != Repetition::Harmful && pipeline.follows_patient_key;
         self.session.activity.patient_until.set(is_patient.then(|| self.now + PATIENCE));
+    }
+
+    /// `None` for a command such as `MULTI` or `SELECT`, which only accompanies those with keys.
+    fn has_patient_keys(&self, spec: &'static Spec, args: &[Bytes]) -> Option<bool> {
+        let patterns = &self.shared.settings.patient_keys;
+        if patterns.iter().any(|pattern| pattern == "*") {
+            return Some(true);
+        }
+        let keys = touched(spec, args).keys;
+        if keys.is_empty() {
+            return (!matches!(spec.group, "connection" | "transactions")).then_some(false);
+        }
+        let is_patient = |key: &Bytes| patterns.iter().any(|it| glob::matches(it.as_bytes(), key, false));
+        Some(keys.iter().all(|(key, _)| is_patient(key)))
     }
 
     /// Returns the time, if all input of a patient library has been answered.

@@ -95,6 +95,8 @@ pub struct ClientSettings {
     pub failover: FailoverSettings,
     /// The prefixes of the library names whose pipelines may wait through an outage.
     pub patient_libraries: Vec<String>,
+    /// The glob patterns of the keys that such a pipeline may name.
+    pub patient_keys: Vec<String>,
     pub entities: EntityTypes,
     pub tls: Option<TlsPort>,
     pub internal: internal::InternalClient,

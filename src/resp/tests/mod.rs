@@ -67,6 +67,7 @@ fn settings() -> ClientSettings {
         me: NodeId(5554),
         write_quorum: 2,
         patient_libraries: vec!["redis-py".to_owned()],
+        patient_keys: vec!["[^~]*".to_owned()],
         failover: FailoverSettings { name, own: nodes[0], nodes: watch::channel(nodes).1 },
     }
 }

@@ -183,6 +183,11 @@ fn only_repeatable_pipelines_of_patient_libraries_wait_through_an_outage() -> Re
             ("redis-py", "MULTI\r\nLRANGE q 0 -1\r\nDEL q\r\nEXEC", false),
             ("redis-py", "ZADD z INCR 1 job", false),
             ("redis-py", "INCR n\r\nGET a", false),
+            // The keys that begin with a tilde are not among the patient ones.
+            ("redis-py", "SADD ~seen id", false),
+            ("redis-py", "GET ~page", false),
+            ("redis-py", "MGET a ~page", false),
+            ("redis-py", "MULTI\r\nSET ~a 1\r\nSET a 1\r\nEXEC", false),
         ];
         let send = async |(library, pipeline, waits): (&str, &str, bool), delay| {
             // Without a catalog lease, the node holds a pipeline before it has seen all of it.
