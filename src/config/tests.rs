@@ -78,7 +78,17 @@ fn shipped_file_is_the_defaults() {
         hedge_after: Duration::from_millis(10),
         deadline: Duration::from_secs(2),
         patient_libraries: vec!["redis-py".to_owned(), "valkey-py".to_owned()],
-        patient_keys: ["rq:*", "celery", "celery??[0-9]", "celery-task*-meta-*", "_kombu.binding.*", "*.celery.pidbox*", "unacked*"].map(str::to_owned).into(),
+        patient_keys: [
+            "rq:*",
+            "celery",
+            "celery??[0-9]",
+            "celery-task*-meta-*",
+            "_kombu.binding.*",
+            "*.celery.pidbox*",
+            "unacked*",
+        ]
+        .map(str::to_owned)
+        .into(),
         tombstone_grace: Duration::from_secs(3600),
         stop_timeout: Duration::from_secs(20),
         durability: Durability::Sync,

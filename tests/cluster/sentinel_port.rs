@@ -42,7 +42,7 @@ fn await_switch(subscriber: &mut RespConnection, from: u16, to: u16) {
 }
 
 #[test]
-fn subscribers_learn_when_a_node_dies_and_returns() {
+fn subscribers_learn_when_a_node_dies_and_keep_their_master_when_it_returns() {
     let (mut nodes, ports, hosts) = start();
     let [first, _, third] = IDS.map(|id| nodes.client_port(id));
     let [mut early, mut late, mut bystander] =
@@ -63,7 +63,20 @@ fn subscribers_learn_when_a_node_dies_and_returns() {
     await_switch(&mut late, third, next);
 
     nodes.start("3");
-    await_switch(&mut early, next, third);
+    until("the node listens", || RespConnection::try_to(ports[2]).is_ok());
+    for port in [ports[2], ports[0], ports[1]] {
+        assert_eq!(until_some("an answer", || master(hosts[2], port)), next);
+    }
+    // Only a Sentinel that counts the node as live again can name it after the next death.
+    let (survivor, dead) = if next == first { (1, "1") } else { (0, "2") };
+    until("the return is known", || {
+        ask(ports[survivor], "SENTINEL CKQUORUM mymaster")[0].contains("OK 3")
+    });
+    assert_eq!(master(hosts[2], ports[survivor]), Some(next));
+    nodes.kill(dead);
+    for port in [ports[2], ports[survivor]] {
+        until("the host moves", || master(hosts[2], port) == Some(third));
+    }
 }
 
 #[test]

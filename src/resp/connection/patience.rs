@@ -7,7 +7,10 @@
 
 use super::{Client, parser::Request, socket::ClientTransport};
 use crate::{
-    execute::{acl::touched, idempotence::{REMOVALS, STORES}},
+    execute::{
+        acl::touched,
+        idempotence::{REMOVALS, STORES},
+    },
     state::{Session, Spec, session::Replies},
 };
 use bytes::Bytes;
@@ -136,7 +139,8 @@ impl<S: ClientTransport> Client<S> {
         if keys.is_empty() {
             return (!matches!(spec.group, "connection" | "transactions")).then_some(false);
         }
-        let is_patient = |key: &Bytes| patterns.iter().any(|it| glob::matches(it.as_bytes(), key, false));
+        let is_patient =
+            |key: &Bytes| patterns.iter().any(|it| glob::matches(it.as_bytes(), key, false));
         Some(keys.iter().all(|(key, _)| is_patient(key)))
     }
 

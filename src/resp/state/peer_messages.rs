@@ -64,6 +64,9 @@ impl Shared {
             }
             return self.topology.note_referral(referral);
         }
+        if let Some(report) = message.extension() {
+            return self.topology.note_returns(from, report);
+        }
         match message {
             Message::News(news) => self.receive_news(news),
             Message::AskClients(AskClients { id, query }) => {

@@ -226,6 +226,7 @@ fn ring_examples(rpc: RpcId) -> Vec<Message> {
             result: delegations::DelegationResult::NotApplied("BUSY".to_owned()),
         }
         .into(),
+        Returns { numbers: vec![(NodeId(2), 3)], absent: vec![NodeId(4)] }.into(),
     ]
 }
 
@@ -407,6 +408,7 @@ const GOLDEN: &[(u16, &str, &str)] = &[
     (90, "Delivered", "110000005a0080c1cf540a03612f78020aac020103"),
     (91, "Delegate", "190000005b0008e660071203612f78020aac020107080103612f780001"),
     (92, "Delegated", "150000005c00ddfb06640e03612f78020aac02030442555359"),
+    (93, "Returns", "0c0000005d007056686b050102030104"),
 ];
 
 /// Returns example traces, each with its hex frame around the empty message [`Missed`].

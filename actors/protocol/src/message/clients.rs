@@ -27,6 +27,15 @@ pub enum Referral {
     Primaries(IpAddr, Vec<NodeId>),
 }
 
+/// A Sentinel's view of the nodes' returns, for the other Sentinels. It is repeated, and may be lost.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Returns {
+    /// The number of each node's last return. A later return has a higher one.
+    pub numbers: Vec<(NodeId, u64)>,
+    /// The nodes that the sender does not count as live.
+    pub absent: Vec<NodeId>,
+}
+
 /// Asks a node about its clients, or acts on them. It is never sent twice. A peer that has not
 /// answered one gets published messages as [`News`](super::News) instead.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

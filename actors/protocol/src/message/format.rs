@@ -46,11 +46,13 @@ pub enum DataFormat {
     /// Idempotency records with field digests, which older versions ignore, and rows that stand for
     /// spilled records.
     FieldDigests,
+    /// Sentinels that agree on the nodes' returns. Stored data does not change.
+    Seniority,
 }
 
 impl DataFormat {
     /// The newest format that this version can read.
-    pub const NEWEST: DataFormat = DataFormat::FieldDigests;
+    pub const NEWEST: DataFormat = DataFormat::Seniority;
 
     /// The number in status reports and ring maps. A newer peer may report an unknown number.
     #[must_use]
@@ -71,7 +73,9 @@ impl DataFormat {
             Self::Multicast => DirectoryFormat(9),
             Self::Groups | Self::Runs => DirectoryFormat(10),
             Self::Tables | Self::Forwarding => DirectoryFormat(11),
-            Self::IdempotencyTables | Self::Delegation | Self::FieldDigests => DirectoryFormat(12),
+            Self::IdempotencyTables | Self::Delegation | Self::FieldDigests | Self::Seniority => {
+                DirectoryFormat(12)
+            }
         }
     }
 }
@@ -135,6 +139,7 @@ mod tests {
             IdempotencyTables,
             Delegation,
             FieldDigests,
+            Seniority,
         ];
         // A new format does not compile until it has an arm here. Add it to `formats`, too.
         let numbers = |format| match format {
@@ -154,6 +159,7 @@ mod tests {
             IdempotencyTables => (13, 12),
             Delegation => (14, 12),
             FieldDigests => (15, 12),
+            Seniority => (16, 12),
         };
         for format in formats {
             assert_eq!((format.wire(), format.directory().0), numbers(format), "{format:?}");

@@ -333,6 +333,8 @@ messages! {
     // Commands for another node's program.
     91 Delegate:  Client -> Client, ANY_ORDER;
     92 Delegated: Client -> Client, ANY_ORDER;
+    // The masters of Sentinel clients.
+    93 Returns: Client -> Client, IN_ORDER;
 }
 
 impl Message {

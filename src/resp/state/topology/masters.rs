@@ -1,17 +1,29 @@
 //! The master that the Sentinel port names to a client host, and the event `+switch-master`.
 //!
-//! Rendezvous hashing assigns each host to one live node, so nodes that see the same peers agree
-//! without an election. Every node serves every key: a disagreement only costs a reconnection.
+//! Rendezvous hashing gives each host a few candidates, of which the senior live one is its master.
+//! Nodes that see the same peers thus agree without an election, and a return moves no host. Every
+//! node serves every key: a disagreement only costs a reconnection.
 
-use super::{Topology, reachability::TICK};
+use super::{Topology, reachability::TICK, seniority::View};
 use crate::state::{Session, Sessions, session::Port};
+use simpledynamo_actors::messages::SendToPeers;
 use simpledynamo_config::{Address, Node};
 use simpledynamo_data::common::splitmix;
-use simpledynamo_protocol::{message::Referral, ring::NodeId};
-use std::net::IpAddr;
+use simpledynamo_protocol::{
+    message::{DataFormat, Referral, Returns},
+    ring::NodeId,
+};
+use std::{cmp::Reverse, net::IpAddr};
 
 /// After its start or a partition, a node waits this many ticks for its last peers to answer.
 const SETTLING_TICKS: u32 = 15;
+/// A node that is first seen within this many ticks has started with the others, and not returned.
+const STARTING_TICKS: u32 = 100;
+/// An unchanged report is repeated after this many ticks.
+const REPORT_TICKS: u32 = 10;
+/// With three, a host keeps a candidate while two nodes are dead. With more, the senior node would
+/// gather even more hosts.
+const CANDIDATES_MAX: usize = 3;
 
 /// Nodes of different versions must compute the same score.
 fn score(host: IpAddr, node: NodeId) -> u64 {
@@ -23,13 +35,46 @@ fn score(host: IpAddr, node: NodeId) -> u64 {
     words.into_iter().fold(0, |hash, word| splitmix::next(&mut (hash ^ word)))
 }
 
+/// `number` gives a node's seniority, and `None` unless it is live.
+fn master_of(
+    host: IpAddr,
+    all: &[NodeId],
+    number: impl Fn(NodeId) -> Option<u64>,
+) -> Option<NodeId> {
+    let mut ranked = all.to_vec();
+    ranked.sort_by_cached_key(|node| Reverse(score(host, *node)));
+    let candidates = ranked.iter().take(CANDIDATES_MAX.min(all.len() / 2 + 1));
+    let live = |node: &NodeId| Some((*node, number(*node)?));
+    let senior = candidates.filter_map(live).min_by_key(|(_, number)| *number);
+    senior.or_else(|| ranked.iter().find_map(live)).map(|(node, _)| node)
+}
+
 impl Topology {
+    /// Beside an older release, all Sentinels use its rule: the first live node by the hash.
+    fn uses_seniority(&self) -> bool {
+        !self.node.peers.has_older(DataFormat::Seniority)
+    }
+
+    fn all_nodes(&self) -> Vec<NodeId> {
+        self.advertised_peers().iter().map(|peer| peer.id).chain([self.me]).collect()
+    }
+
+    pub(crate) fn note_returns(&self, sentinel: NodeId, report: Returns) {
+        self.seniority.borrow_mut().merge(sentinel, report);
+    }
+
     /// Returns the reachable, voting nodes. A missed probe does not count, because a switch makes
     /// clients drop their commands in flight.
     fn live_nodes(&self) -> Vec<Node> {
         let mut nodes = self.advertised_peers();
+        // A node that has returned would otherwise name itself, until it learns of its absence.
+        let lacks_report = |peer: &Node| {
+            peer.sentinel.is_some()
+                && self.uses_seniority()
+                && !self.seniority.borrow().has_report(peer.id)
+        };
         let is_settling = self.ticks_connected.get() < SETTLING_TICKS
-            && nodes.iter().any(|peer| self.reachable(peer.id).is_none());
+            && nodes.iter().any(|peer| self.reachable(peer.id).is_none() || lacks_report(peer));
         if is_settling || self.is_cut_off() || self.is_drained() {
             return Vec::new();
         }
@@ -50,11 +95,43 @@ impl Topology {
                 self.live_nodes()
             });
         }
+        self.update_seniority();
+    }
+
+    fn update_seniority(&self) {
+        let masters = self.masters.borrow();
+        if self.is_cut_off() || !self.uses_seniority() {
+            return self.seniority.borrow_mut().cut_off();
+        } else if masters.is_empty() {
+            return;
+        }
+        let sentinels = masters.iter().filter(|node| node.sentinel.is_some());
+        self.seniority.borrow_mut().observe(&View {
+            me: self.me,
+            all: self.all_nodes(),
+            live: masters.iter().map(|node| node.id).collect(),
+            sentinels: sentinels.map(|node| node.id).collect(),
+            is_starting: self.ticks_connected.get() < STARTING_TICKS,
+        });
+    }
+
+    /// Sends the report to the reachable Sentinels, unless they have got it as `last`.
+    fn report_returns(&self, last: &mut Option<(Vec<NodeId>, Returns)>) {
+        let mut peers = self.advertised_peers();
+        peers.retain(|peer| peer.sentinel.is_some() && self.reachable(peer.id).is_some());
+        let next = (Vec::from_iter(peers.iter().map(|it| it.id)), self.seniority.borrow().report());
+        if self.uses_seniority() && last.as_ref() != Some(&next) {
+            let (peers, report) = last.insert(next).clone();
+            self.node.clients.send.do_send(SendToPeers(peers, report.into()));
+        }
     }
 
     pub(crate) fn master_for(&self, session: &Session) -> Option<Node> {
-        let host = session.endpoints.client_host();
-        self.masters.borrow().iter().max_by_key(|node| score(host, node.id)).copied()
+        let (masters, seniority) = (self.masters.borrow(), self.seniority.borrow());
+        let live = |id| masters.iter().find(|node| node.id == id).copied();
+        let number =
+            |id| live(id).map(|_| if self.uses_seniority() { seniority.number(id) } else { 0 });
+        live(master_of(session.endpoints.client_host(), &self.all_nodes(), number)?)
     }
 
     pub(super) fn master_address(&self, session: &Session) -> Option<Address> {
@@ -72,9 +149,12 @@ impl Topology {
     /// Runs until the node stops.
     pub(crate) async fn publish_master_changes(&self, clients: &Sessions) {
         let mut before: Vec<Node> = Vec::new();
-        loop {
+        let mut reported = None;
+        for tick in (0..REPORT_TICKS).cycle() {
             tokio::time::sleep(TICK).await;
             self.refresh_masters().await;
+            reported.take_if(|_| tick == 0);
+            self.report_returns(&mut reported);
             let masters = self.masters.borrow();
             if masters.is_empty() {
                 continue;
@@ -117,9 +197,32 @@ mod tests {
             for host in
                 [IpAddr::from([10, 0, high, low]), [0xfd00, 0, 0, number, 0, 0, 0, 1].into()]
             {
-                counts[(0..5).max_by_key(|at| score(host, NodeId(at + 1))).unwrap() as usize] += 1;
+                counts[master_of(host, &[1, 2, 3, 4, 5].map(NodeId), |_| Some(0)).unwrap().0
+                    as usize
+                    - 1] += 1;
             }
         }
         assert_eq!(counts, [416, 383, 390, 411, 400]);
+    }
+
+    #[test]
+    fn a_host_moves_only_when_its_master_dies() {
+        let all = [1, 2, 3, 4, 5].map(NodeId);
+        let mut numbers = [Some(0); 5];
+        let masters = |numbers: [Option<u64>; 5]| {
+            let master =
+                |it| master_of([10, 0, 0, it].into(), &all, |id| numbers[id.0 as usize - 1]);
+            Vec::from_iter((0..50).map(|host| master(host).unwrap()))
+        };
+        let mut random = 1;
+        for step in 1..500 {
+            let before = masters(numbers);
+            let at = (splitmix::next(&mut random) % 5) as usize;
+            let may_die = numbers.iter().flatten().count() > 3;
+            numbers[at] = numbers[at].map_or(Some(step), |it| (!may_die).then_some(it));
+            for (old, new) in before.into_iter().zip(masters(numbers)) {
+                assert_eq!(old != new, numbers[old.0 as usize - 1].is_none(), "step {step}");
+            }
+        }
     }
 }

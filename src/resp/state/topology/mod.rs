@@ -5,6 +5,7 @@ mod failover;
 mod masters;
 mod primaries;
 mod reachability;
+mod seniority;
 pub(crate) mod slots;
 
 pub(crate) use client_map::{ClientMap, needs_listed_nodes};
@@ -12,6 +13,7 @@ pub use failover::FailoverSettings;
 
 use super::{Session, session::Port};
 use reachability::Reachability;
+use seniority::Seniority;
 use simpledynamo_actors::{
     common::{clock::Clock, peer_status::PeerStatus},
     messages::{NodeHandle, SendToPeers},
@@ -41,6 +43,7 @@ pub(crate) struct Topology {
     ticks_connected: Cell<u32>,
     /// The nodes that the Sentinel port may name. Empty while this node cannot judge its peers.
     masters: RefCell<Vec<Node>>,
+    seniority: RefCell<Seniority>,
     /// The primaries and all nodes of the slot map that each client host has read last, at any node.
     host_maps: RefCell<BTreeMap<IpAddr, [Vec<NodeId>; 2]>>,
     /// Whether this node votes. Peers present it as a primary only then.
@@ -70,6 +73,7 @@ impl Topology {
             sentinel_hosts,
             ticks_connected: Cell::default(),
             masters: RefCell::default(),
+            seniority: RefCell::default(),
             host_maps: RefCell::default(),
             votes,
             missed,
