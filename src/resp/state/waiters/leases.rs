@@ -154,11 +154,19 @@ impl Leases {
         self.notifications.pop()
     }
 
+    /// Whether a client of another node waits in this queue, and has not missed its turn.
+    pub(super) fn has_waiter(&self, queue: &QueueId) -> bool {
+        self.of(queue).any(|lease| lease.since.is_some())
+    }
+
     /// Whether an element of this queue is currently left to another node.
     pub(super) fn has_priority(&self, queue: &QueueId) -> bool {
+        self.of(queue).any(|lease| lease.since.is_some() && lease.grace_until.is_some())
+    }
+
+    fn of<'a>(&'a self, queue: &'a QueueId) -> impl Iterator<Item = &'a Lease> {
         let leases = self.leases.range((queue.clone(), None)..);
-        let mut leases = leases.take_while(|((other, _), _)| other == queue);
-        leases.any(|(_, lease)| lease.since.is_some() && lease.grace_until.is_some())
+        leases.take_while(move |((other, _), _)| other == queue).map(|(_, lease)| lease)
     }
 
     /// Divides `elements` among the local waiters and the oldest waiter of each other node, longest

@@ -168,7 +168,8 @@ impl WaitQueues {
         waiting.map(|((key, _), _)| key).collect::<BTreeSet<_>>().len()
     }
 
-    /// Whether a new command may try to take an element at once, without overtaking a waiter.
+    /// Whether a new command may try to take an element at once, without overtaking a waiter of any
+    /// node.
     pub(crate) fn admit(&mut self, ids: &[QueueId]) -> bool {
         ids.iter().all(|id| match self.queues.get_mut(id) {
             Some(queue) if id.1.consumes() && !queue.entries.is_empty() => {
@@ -176,7 +177,7 @@ impl WaitQueues {
                 queue.surplus = queue.surplus.saturating_sub(1);
                 has_surplus
             }
-            _ => true,
+            _ => !(id.1.consumes() && self.leases.has_waiter(id)),
         })
     }
 
@@ -465,6 +466,23 @@ mod tests {
         probe(&mut queues, 2, now);
         assert!(queues.admit(&[id("q")]));
         assert!(!queues.admit(&[id("q")]));
+    }
+
+    #[test]
+    fn a_new_command_queues_behind_the_waiter_of_another_node_until_that_misses_its_turn() {
+        let (mut queues, now) = (WaitQueues::default(), Instant::now());
+        let waited = Some(Duration::from_millis(1));
+        let remote = QueueAnnouncement { node: NodeId(2), demand: Demand::List, waited };
+        queues.on_announcement("q".into(), &remote.encode(), now);
+        assert!(!queues.admit(&[id("q")]) && queues.admit(&[id("other")]));
+        let waiter = join(&mut queues, "q", (now, 0));
+        probe(&mut queues, 1, now);
+        assert!(!has_turn(&waiter));
+        probe(&mut queues, 1, now + GRACE);
+        assert!(has_turn(&waiter));
+        queues.end_turn(&id("q"), false, now + GRACE);
+        queues.leave(&waiter);
+        assert!(queues.admit(&[id("q")]));
     }
 
     #[test]
