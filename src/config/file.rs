@@ -35,6 +35,8 @@ pub(super) struct ClusterFile {
     pub(super) patient_libraries: Setting<Vec<String>>,
     #[serde(default, deserialize_with = "texts")]
     pub(super) patient_keys: Setting<Vec<String>>,
+    #[serde(default)]
+    pub(super) hello_as_redis: bool,
     pub(super) request_timeout: Setting<TimeText>,
     pub(super) hedge_after: Setting<TimeText>,
     pub(super) deadline: Setting<TimeText>,

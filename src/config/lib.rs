@@ -175,6 +175,8 @@ pub struct Cluster {
     pub patient_libraries: Vec<String>,
     /// The glob patterns of the keys whose commands wait.
     pub patient_keys: Vec<String>,
+    /// Whether `HELLO` names Redis 7.4 as the server.
+    pub hello_as_redis: bool,
     /// Age at which a tombstone that all replicas hold may be removed.
     pub tombstone_grace: Duration,
     /// How long a stop waits for the tasks and running jobs of a node's program.

@@ -16,6 +16,7 @@ impl Cluster {
             ("deadline", time(self.deadline)),
             ("patient_libraries", format!("{:?}", self.patient_libraries)),
             ("patient_keys", format!("{:?}", self.patient_keys)),
+            ("hello_as_redis", self.hello_as_redis.to_string()),
             ("tombstone_grace", time(self.tombstone_grace)),
             ("stop_timeout", time(self.stop_timeout)),
             ("durability", word(&self.durability)),

@@ -89,6 +89,7 @@ fn shipped_file_is_the_defaults() {
         ]
         .map(str::to_owned)
         .into(),
+        hello_as_redis: true,
         tombstone_grace: Duration::from_secs(3600),
         stop_timeout: Duration::from_secs(20),
         durability: Durability::Sync,
@@ -107,7 +108,8 @@ fn shipped_file_is_the_defaults() {
     // A file with only the nodes gives the same result, but keeps the replies of older releases.
     let nodes_only = &SHIPPED[SHIPPED.find("\n[[node]]").unwrap()..];
     let patient_keys = vec!["*".to_owned()];
-    let older = Cluster { patient_libraries: Vec::new(), patient_keys, ..expected };
+    let older =
+        Cluster { patient_libraries: Vec::new(), patient_keys, hello_as_redis: false, ..expected };
     assert_eq!(parse(nodes_only).unwrap(), older);
 }
 

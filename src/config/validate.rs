@@ -140,6 +140,7 @@ pub(super) fn cluster(
         deadline: times.deadline,
         patient_libraries: patient_libraries(&raw.patient_libraries)?,
         patient_keys: or(&raw.patient_keys, vec!["*".to_owned()]),
+        hello_as_redis: raw.hello_as_redis,
         tombstone_grace: times.grace,
         stop_timeout: stop_timeout(&raw.stop_timeout)?,
         durability: durability(&raw.durability)?,

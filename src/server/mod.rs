@@ -222,6 +222,7 @@ async fn start_node(
         },
         patient_libraries: cluster.patient_libraries.clone(),
         patient_keys: cluster.patient_keys.clone(),
+        hello_as_redis: cluster.hello_as_redis,
         entities,
         tls: client_tls,
         internal: http_settings.commands.clone(),

@@ -163,6 +163,7 @@ impl Reload {
             ("stop_timeout", now.stop_timeout != next.stop_timeout),
             ("patient_libraries", now.patient_libraries != next.patient_libraries),
             ("patient_keys", now.patient_keys != next.patient_keys),
+            ("hello_as_redis", now.hello_as_redis != next.hello_as_redis),
             ("durability", now.durability != next.durability),
             ("sync_method", now.sync_method != next.sync_method),
             ("workers", now.workers != next.workers),

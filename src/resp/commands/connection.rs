@@ -127,9 +127,13 @@ fn hello(call: &mut Call<'_>) -> Result<Action, Failure> {
         call.session.name = name;
     }
     call.shared.update_session(call.session);
+    let (server, version) = match call.shared.settings.hello_as_redis {
+        true => ("redis", "7.4.0"),
+        false => ("simpledynamo", REDIS_VERSION),
+    };
     reply(Frame::map([
-        ("server", Frame::text("simpledynamo")),
-        ("version", Frame::text(REDIS_VERSION)),
+        ("server", Frame::text(server)),
+        ("version", Frame::text(version)),
         ("proto", Frame::Int(protocol.number())),
         ("id", Frame::count(call.session.id)),
         ("mode", Frame::text(call.session.endpoints.mode())),

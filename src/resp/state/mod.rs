@@ -97,6 +97,8 @@ pub struct ClientSettings {
     pub patient_libraries: Vec<String>,
     /// The glob patterns of the keys that such a pipeline may name.
     pub patient_keys: Vec<String>,
+    /// Whether `HELLO` names Redis 7.4 as the server.
+    pub hello_as_redis: bool,
     pub entities: EntityTypes,
     pub tls: Option<TlsPort>,
     pub internal: internal::InternalClient,

@@ -68,6 +68,7 @@ fn settings() -> ClientSettings {
         write_quorum: 2,
         patient_libraries: vec!["redis-py".to_owned()],
         patient_keys: vec!["[^~]*".to_owned()],
+        hello_as_redis: false,
         failover: FailoverSettings { name, own: nodes[0], nodes: watch::channel(nodes).1 },
     }
 }

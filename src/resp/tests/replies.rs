@@ -497,3 +497,12 @@ async fn a_script_lists_keys_and_publishes_to_a_shard_channel() {
     client.ask("SPUBLISH c second").await;
     assert_eq!(subscriber.reply().await.as_bytes(), request(&[b"smessage", b"c", b"first"]));
 }
+
+#[actix::test]
+async fn a_setting_has_only_hello_name_redis() {
+    let server = TestServer::start(ClientSettings { hello_as_redis: true, ..settings() }).await;
+    let mut client = server.connect().await;
+    let hello = client.ask("HELLO 2").await;
+    assert!(hello.contains("server\r\n$5\r\nredis\r\n$7\r\nversion\r\n$5\r\n7.4.0\r\n"), "{hello}");
+    assert!(client.ask("INFO server").await.contains("simpledynamo_version:"));
+}
