@@ -334,6 +334,13 @@ fn deliveries_without_their_rules() {
     assert!(undetected.is_empty(), "{undetected:#?}");
 }
 
+#[test]
+fn a_decline_that_is_not_recorded() {
+    let run = |broken| deploy_scenes::a_replica_has_just_died(Config { broken, ..Config::new(1) });
+    assert_eq!(run(None), Ok(()));
+    assert!(run(Some(Rule::RecordFailure)).is_err_and(|it| it.text.contains("is unknown")));
+}
+
 /// With entities, the checker's model is the handlers' recorded runs. It must still find a message
 /// that the runtime applies although it has reported "not applied", or applies twice.
 #[test]

@@ -206,6 +206,11 @@ fn a_message_is_not_refused_while_its_only_node_may_be_running() -> Result<(), F
 }
 
 #[test]
+fn an_attempt_at_a_dead_replica_does_not_keep_a_message_from_the_canary() {
+    with_both_strategies(scenes::a_replica_has_just_died);
+}
+
+#[test]
 fn a_canary_under_faults_only_delays_messages() {
     assert_eq!(scenes::a_canary_is_deployed_under_faults(Config::new(1)), Ok(()));
 }

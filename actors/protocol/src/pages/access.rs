@@ -177,6 +177,10 @@ impl PageAccess {
         self.0.is_some()
     }
 
+    pub(crate) fn all_nodes_delegate(&self) -> bool {
+        self.0.as_ref().is_some_and(|it| it.data_format() >= DataFormat::Delegation.wire())
+    }
+
     pub(crate) fn paging(&self) -> &'static Paging {
         self.0.as_ref().and_then(|store| store.paging()).unwrap_or(&Paging::DEFAULT)
     }

@@ -110,12 +110,14 @@ impl StateBuilder {
         let (command, current) =
             ((&request.key, &request.command), (self.base, self.datum.as_ref()));
         let mut applied = pages.apply(command, current, context).unwrap_or_else(Into::into);
-        if applied.reply.is_unsupported() {
-            return Outcome::NotProposed(Reason::Unsupported);
-        }
         // An earlier attempt or round may still be chosen. So even a failed condition goes into the
         // deduplication table, or the command could succeed after it was reported as failed.
         let record = !read && (request.record || proposed);
+        // The same holds for a decline, which ends an attempt at a dead node. The router of an older
+        // release could not delegate the message, and must try the next replica instead.
+        if applied.reply.is_unsupported() && !(record && pages.all_nodes_delegate()) {
+            return Outcome::NotProposed(Reason::Unsupported);
+        }
         // A retry must find the reply. In a transaction, the client's node computes it instead.
         if (record || (!read && applied.next.is_some()))
             && !self.dedup.has_space(request.op, request.done_below, &applied.reply)
