@@ -117,6 +117,8 @@ fn status_names_a_stored_message_until_its_program_runs() {
     runtime().block_on(node.get::<Shop>("a").ask(Visit)).unwrap();
     let warning = "stored messages of type \"user/Pay\" wait, and no running node can handle them";
     cluster.until("status", |text| text.contains(warning));
+    let line = "entity shop/a: no running node can handle its stored messages {\"user/Pay\"}";
+    crate::support::until(line, || cluster.read("1/log").contains(line));
     drop(node);
 
     let node = open(&cluster).with::<Shop>().with::<New>().join(1).unwrap();

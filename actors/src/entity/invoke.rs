@@ -141,7 +141,9 @@ pub(super) fn read<E: Entity>(stored: Option<(u64, &[u8])>) -> Result<E, DecodeE
     }
     decode_exactly(bytes).map_err(|why| {
         let advice = "undo the edit of the type, or raise its version and add a migration";
-        DecodeError { text: format!("{}: {why}; {advice}", failure()), ..why }
+        let is_newer = why.cause() == RefusalCause::UnknownName;
+        let rollback = if is_newer { "; after a rollback, start the newer program" } else { "" };
+        DecodeError { text: format!("{}: {why}; {advice}{rollback}", failure()), ..why }
     })
 }
 

@@ -14,6 +14,7 @@ use simpledynamo_data::{
     value::Key,
 };
 use simpledynamo_protocol::{message::delegations::EntityCommand, outcome::Outcome};
+use std::collections::BTreeSet;
 use tokio::time::Instant;
 
 pub(super) struct DeclinedWork<'a> {
@@ -47,7 +48,10 @@ impl Outbox {
 
     /// Returns whether the wait for a program is over.
     fn note_wait(&self, DeclinedWork { entity, queue, heads, .. }: &DeclinedWork<'_>) -> bool {
-        let types = heads.iter().filter_map(|head| head.message_type.clone());
+        let types = BTreeSet::from_iter(heads.iter().filter_map(|head| head.message_type.clone()));
+        self.log_limiter.warn(|| {
+            format!("entity {entity}: no running node can handle its stored messages {types:?}")
+        });
         self.metrics.awaited_messages.note(entity, types);
         heads.first().is_some_and(|head| {
             self.waits.borrow_mut().decline(Instant::now(), entity, queue.clone(), head.span.0)

@@ -17,7 +17,7 @@ use crate::{
     transaction::RecentKeys,
 };
 use simpledynamo_data::{
-    entity::{Decline, EntityTypes},
+    entity::{Decline, EntityTypes, invocations},
     frame::Frame,
     value::Key,
 };
@@ -142,10 +142,14 @@ impl Outbox {
             }
         }
         let node = nodes.first().copied().unwrap_or(self.me);
-        let reason = decline.into_reason().map(|text| format!(": {text}")).unwrap_or_default();
+        let reason = decline.into_reason().map(|text| format!(": {text}")).or_else(|| {
+            let first = invocations(&command.command).into_iter().next()?;
+            Some(format!(" {}", Key::from(&first.message[..])))
+        });
         Err(format!(
             "NOQUORUM - not applied: node {node} does not answer, and no other node can handle the \
-             message{reason}"
+             message{}",
+            reason.unwrap_or_default()
         )
         .into())
     }

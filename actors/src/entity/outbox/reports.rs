@@ -4,7 +4,7 @@ use super::{DeliveryProgress, Outbox};
 use crate::flow::{Span, SpanOutcome};
 use simpledynamo_data::{
     common::error_code::ErrorCode,
-    entity::{self, DeadLetter, DeliveryKind, DeliveryOutcome, DeliveryReport},
+    entity::{self, DeadLetter, Decline, DeliveryKind, DeliveryOutcome, DeliveryReport},
     frame::Frame,
     value::{Key, database::Database},
 };
@@ -21,6 +21,10 @@ impl Outbox {
         let began = self.clock.wall_micros();
         let reports = match command.await.map_err(CommandError::into_text) {
             Ok(Frame::Int(0)) => return (DeliveryProgress::NothingDue, 0),
+            // The log names a declined message once no node can handle it.
+            Ok(reply) if Decline::of(&reply).is_some() => {
+                return (DeliveryProgress::UnknownMessage, 0);
+            }
             Ok(Frame::Error(why)) | Err(why) => {
                 self.log_limiter.info(|| {
                     let why = why.escape_debug();
