@@ -248,6 +248,7 @@ fn subcommands_run_nodes_with_types_and_jobs() {
     site.0.signal("5558", Signal::SIGHUP);
     site.wait_for("data/5558/log", "cluster.toml was reloaded");
 
+    assert_has(&site.run(2, "dynamo restart 5558"), "shop restart 5558\n");
     site.run(0, "shop kill 5558");
     let refusal = site.run(2, "dynamo start 5558");
     assert_has(&refusal, "entity types that this program lacks: order\n");

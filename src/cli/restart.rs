@@ -94,6 +94,8 @@ fn restartable_nodes(
     if let Some(why) = pending_settings::unknown_secret(cluster, paths) {
         return Err(Failure::new(why));
     }
+    let named: String = arguments.ids.iter().map(|id| format!(" {id}")).collect();
+    let subcommand = format!("restart{named}");
     for id in &ids {
         cluster.settings(*id, &paths.data_dir)?;
         for (field, old, new) in pending_settings::new_addresses(paths, cluster.node(*id)?) {
@@ -101,7 +103,7 @@ fn restartable_nodes(
                 check_free(*id, field, new)?;
             }
         }
-        arguments.guard.check(paths, *id, entities, "restart")?;
+        arguments.guard.check(paths, *id, entities, &subcommand)?;
         if !is_running(id) {
             let start = paths.command(&format!("start {id}"));
             return Err(Failure::new(format!(
