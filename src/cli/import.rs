@@ -70,7 +70,7 @@ pub(super) struct ImportArguments {
     #[arg(long, conflicts_with = "replace")]
     follow: bool,
     /// Switch the writers: ask to stop them, apply their last writes, and compare all keys.
-    /// Without FROM, or if it is unreachable, end the import with the keys that the cluster has.
+    /// Without FROM, or if it is unreachable for 10 s, end the import with the keys that the cluster has.
     #[arg(long, requires = "follow")]
     finish: bool,
     /// Expiries within this time are set while the writers pause; default: 300, plus 1 per 1,000 keys.
@@ -88,7 +88,7 @@ impl ImportArguments {
 }
 
 pub(super) async fn run(cluster: &Cluster, arguments: &ImportArguments) -> Result<(), Failure> {
-    let Some(from) = &arguments.from else { return finish_without_source(cluster, None).await };
+    let Some(from) = &arguments.from else { return finish_without_source(cluster).await };
     if arguments.reads_cluster() {
         return migrate(cluster, from, arguments).await.inspect_err(|_| out::progress(""));
     }

@@ -98,7 +98,10 @@ pub(crate) async fn follow(
 ) -> Result<(), Failure> {
     let source = match SourceState::of(server).await {
         Err(failure) if options.finish && !server.is_listening().await => {
-            return finish_without_source(cluster, Some(failure)).await;
+            if !unfinished::await_source(cluster, server, failure).await? {
+                return finish_without_source(cluster).await;
+            }
+            SourceState::of(server).await?
         }
         source => source?,
     };

@@ -1,19 +1,27 @@
 //! The end of a live import whose source is lost, in the cluster or in a backup.
 
 use super::{
-    COMPLETE, QUIET_TIME,
-    checkpoint::{CHECKPOINT_KEY, Checkpoint, ImportPhase},
+    QUIET_TIME,
+    checkpoint::{CHECKPOINT_KEY, Checkpoint, ImportPhase, StreamPosition},
     deferred::DeferredKeys,
     expiry::{self, Horizon},
     retry, say,
     target::Target,
 };
-use crate::{common::out, config::Cluster, local::failure::Failure};
+use crate::{
+    backup::{RETRY_DELAY, redis::RedisServer},
+    common::out,
+    config::Cluster,
+    local::failure::Failure,
+};
 use simpledynamo_data::{rdb::FileEntry, types::KeyData};
-use std::io;
-use tokio::time::sleep;
+use std::{io, time::Duration};
+use tokio::time::{Instant, sleep, timeout_at};
 
 const INCOMPLETE: &str = "the import had loaded only a part of the source's snapshot";
+/// How long `--finish` waits for an unreachable source. An idle Redis sends a `PING` to its replicas
+/// at this interval, so an importer that still follows it advances the checkpoint meanwhile.
+const SOURCE_WAIT: Duration = Duration::from_secs(10);
 
 /// A live import whose checkpoint is in a backup.
 #[derive(Clone, Copy)]
@@ -51,37 +59,67 @@ fn is_checkpoint(entry: &FileEntry) -> bool {
     entry.database == 0 && entry.key == CHECKPOINT_KEY
 }
 
-/// Ends the cluster's import once the operator has confirmed it. `unreachable` is the failure of
-/// the connection to the source, if the command names one.
-pub(crate) async fn finish_without_source(
+/// Returns whether the source accepts connections again within [`SOURCE_WAIT`].
+pub(super) async fn await_source(
     cluster: &Cluster,
-    unreachable: Option<Failure>,
-) -> Result<(), Failure> {
+    server: &RedisServer<'_>,
+    unreachable: Failure,
+) -> Result<bool, Failure> {
     let mut target = Target::connect(cluster).await?;
     if !target.read_checkpoint().await? {
-        return Err(unreachable.unwrap_or_else(|| Failure::new("no live import is in progress")));
+        return Err(unreachable);
     }
-    unreachable.into_iter().for_each(out::note);
+    let position = target.checkpoint().position.clone();
+    out::note(unreachable);
+    out::note(format!("waiting up to {} s for the source", SOURCE_WAIT.as_secs()));
+    let end = Instant::now() + SOURCE_WAIT;
+    while Instant::now() < end {
+        if timeout_at(end, server.is_listening()).await == Ok(true) {
+            return Ok(true);
+        }
+        sleep(RETRY_DELAY).await;
+        check_unchanged(&mut target, &position).await?;
+    }
+    Ok(false)
+}
+
+async fn check_unchanged(
+    target: &mut Target<'_>,
+    position: &StreamPosition,
+) -> Result<(), Failure> {
+    if !target.read_checkpoint().await? || target.checkpoint().position != *position {
+        return Err(Failure::new("another importer still follows the source: check its address"));
+    }
+    Ok(())
+}
+
+/// Ends the cluster's import once the operator has confirmed it.
+pub(crate) async fn finish_without_source(cluster: &Cluster) -> Result<(), Failure> {
+    let mut target = Target::connect(cluster).await?;
+    if !target.read_checkpoint().await? {
+        return Err(Failure::new("no live import is in progress"));
+    }
     let Checkpoint { phase, position, .. } = target.checkpoint().clone();
+    let offset = position.offset;
     say(&format!(
-        "without the source, the import ends at offset {}, and lacks any later write: press Enter \
-         if the source is lost, or else Ctrl-C",
-        position.offset
+        "without the source, the import ends at offset {offset}, lacks any later write, and cannot \
+         be resumed: press Enter if the source is lost, or else Ctrl-C"
     ))?;
     if io::stdin().read_line(&mut String::new())? == 0 {
         return Err(Failure::new("standard input is closed, so the import is unchanged"));
     }
-    // The address may be mistyped, and the line may come from a script.
+    // The line may come from a script.
     sleep(QUIET_TIME).await;
-    if !target.read_checkpoint().await? || target.checkpoint().position != position {
-        return Err(Failure::new("another importer still follows the source: check its address"));
-    }
+    check_unchanged(&mut target, &position).await?;
     end(&mut target).await?;
+    say(&format!(
+        "the import has ended without the source: the cluster lacks any write after offset \
+         {offset}, and no keys were compared"
+    ))?;
     if phase == ImportPhase::Loading {
         return Err(Failure::new(format!("the keys have their real expiries, but {INCOMPLETE}")));
     }
-    out::note("no keys were compared");
-    Ok(say(COMPLETE)?)
+    Ok(())
 }
 
 /// Ends the cluster's import, if it has one, without a question.
