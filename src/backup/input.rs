@@ -6,7 +6,7 @@ use simpledynamo_actors::platform;
 use std::{
     env,
     fs::{self, File},
-    io::{self, IsTerminal, Read, Write},
+    io::{self, IsTerminal, Read, Seek, Write},
     os::fd::AsRawFd,
     path::{Path, PathBuf},
     process,
@@ -38,13 +38,33 @@ impl BackupInput {
         Ok(BackupInput { name: "standard input".into(), path: "/dev/stdin".into(), _spool: None })
     }
 
-    /// An input that can be read again. A stream is copied to a temporary file.
+    /// An input that can be read again. A stream is copied to a temporary file, but only its start
+    /// if it is no backup, which the reader then refuses.
     pub(crate) fn repeatable(path: &Path) -> Result<BackupInput, Failure> {
+        BackupInput::spooled(path, HEADER)
+    }
+
+    /// Like [`BackupInput::repeatable`], for a file of any format.
+    pub(crate) fn repeatable_in_any_format(path: &Path) -> Result<BackupInput, Failure> {
+        BackupInput::spooled(path, b"")
+    }
+
+    /// Reads the whole input into memory.
+    pub(crate) fn read(&self) -> io::Result<Vec<u8>> {
+        let mut file = File::open(&self.path)?;
+        // On macOS a reopened descriptor keeps its offset.
+        file.rewind()?;
+        let mut bytes = Vec::new();
+        file.read_to_end(&mut bytes)?;
+        Ok(bytes)
+    }
+
+    fn spooled(path: &Path, header: &[u8]) -> Result<BackupInput, Failure> {
         let input = BackupInput::once(path)?;
         let spool = if path == Path::new("-") {
-            spool(io::stdin().lock())
+            spool(io::stdin().lock(), header)
         } else if path.exists() && !path.is_file() && !path.is_dir() {
-            File::open(path).and_then(spool)
+            File::open(path).and_then(|file| spool(file, header))
         } else {
             return Ok(input);
         };
@@ -61,15 +81,15 @@ impl BackupInput {
     }
 }
 
-/// Copies only the start of a stream that is no backup, which the reader then refuses.
-fn spool(mut from: impl Read) -> io::Result<File> {
+/// Copies only the start of a stream that lacks the expected header.
+fn spool(mut from: impl Read, expected: &[u8]) -> io::Result<File> {
     let path = env::temp_dir().join(format!("dynamo-restore-{}", process::id()));
     let mut file = File::create_new(&path)?;
     fs::remove_file(path)?;
     let mut header = Vec::new();
-    from.by_ref().take(HEADER.len() as u64).read_to_end(&mut header)?;
+    from.by_ref().take(expected.len() as u64).read_to_end(&mut header)?;
     file.write_all(&header)?;
-    while header == HEADER && io::copy(&mut from.by_ref().take(STEP_BYTES), &mut file)? > 0 {
+    while header == expected && io::copy(&mut from.by_ref().take(STEP_BYTES), &mut file)? > 0 {
         out::progress(format!("{} MiB read", file.metadata()?.len() >> 20));
     }
     Ok(file)

@@ -96,7 +96,11 @@ pub(super) async fn run(cluster: &Cluster, arguments: &ImportArguments) -> Resul
     let (counts, begun) = (CopyCounts::default(), Instant::now());
     let path = Path::new(from);
     let existing = if arguments.replace { ExistingKeys::Replace } else { ExistingKeys::Keep };
-    if let Some(summary) = &summary_if_restore_needed(path) {
+    let input = path.exists().then(|| BackupInput::repeatable_in_any_format(path)).transpose()?;
+    if let Some(input) = &input
+        && let Some(summary) = &summary_if_restore_needed(input)
+    {
+        let path = &input.path;
         counts.expected.store(summary.keys_to_restore(), Relaxed);
         let restore = OnlineRestore { cluster, file: path, summary, existing };
         tokio::select! {
@@ -112,8 +116,8 @@ pub(super) async fn run(cluster: &Cluster, arguments: &ImportArguments) -> Resul
     let find = async {
         // Moved here, so that the queue closes when this block ends.
         let keys = keys;
-        let libraries = if path.exists() {
-            from_file(path, &keys, &counts).await?
+        let libraries = if let Some(input) = &input {
+            from_file(input, &keys, &counts).await?
         } else {
             server(from, &login(arguments)?)?.fetch(&keys, &counts).await?
         };
@@ -135,23 +139,23 @@ pub(super) async fn run(cluster: &Cluster, arguments: &ImportArguments) -> Resul
 }
 
 /// Returns the summary of a backup whose entities or deferred expiries a plain copy would damage.
-fn summary_if_restore_needed(path: &Path) -> Option<FileSummary> {
-    let input = path.is_file().then(|| BackupInput::once(path))?.ok()?;
-    let summary = FileSummary::of(&input, false).ok()?;
+fn summary_if_restore_needed(input: &BackupInput) -> Option<FileSummary> {
+    let summary = FileSummary::of(input, false).ok()?;
     (summary.may_have_entities || summary.import.is_some()).then_some(summary)
 }
 
 /// Queues the keys of a file, and returns its function libraries.
 async fn from_file(
-    path: &Path,
+    input: &BackupInput,
     keys: &KeySender,
     counts: &CopyCounts,
 ) -> Result<Vec<Bytes>, Failure> {
-    let in_file = |why: String| Failure::new(format!("{}: {why}", path.display()));
+    let path = &input.path;
+    let in_file = |why: String| Failure::new(format!("{}: {why}", input.name));
     if path.is_dir() {
         return Err(in_file(format!("this is a directory: name an RDB file, or {REPLAY}")));
     }
-    let bytes = fs::read(path).map_err(|error| in_file(error.to_string()))?;
+    let bytes = input.read().map_err(|error| in_file(error.to_string()))?;
     // These prefixes mark an AOF command log or an AOF manifest.
     if [&b"*"[..], b"#TS:", b"file "].iter().any(|start| bytes.starts_with(start)) {
         return Err(in_file(format!("this is not an RDB file: {REPLAY}")));
