@@ -138,7 +138,7 @@ const SUBCOMMANDS: &[Spec] = &[
         "1.0.0",
         "Retries a dead letter.",
     ),
-    spec::query("dynamo|resume", -3, entities::resume).flags(&["write"]).about(
+    spec::query("dynamo|resume", -3, entities::resume).flags(&["write", "admin"]).about(
         GROUP,
         "1.0.0",
         "Ends the pause of a restored entity.",
