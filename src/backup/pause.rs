@@ -11,18 +11,25 @@ use super::{
     pipeline::{Pipeline, UNKNOWN_SUBCOMMAND},
     replicas::unexpected,
 };
-use crate::{client::Reply, common::printable::quoted, config::Cluster, local::failure::Failure};
+use crate::{
+    client::Reply,
+    common::{out, printable::quoted, program_name},
+    config::Cluster,
+    local::failure::Failure,
+};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use simpledynamo_data::{
     entity::pause::RESTORE_KEY, operation::UNKNOWN_AT_COORDINATOR, value::database::Database,
 };
 use std::{io, mem, sync::atomic::Ordering::Relaxed};
+use tokio::time::{Instant, sleep_until};
 
 const KEY: &[u8] = RESTORE_KEY.as_bytes();
 /// The number of connections that resume entities concurrently.
 const WORKERS: usize = 8;
 const PAGE_KEYS: &[u8] = b"1000";
+const INTERFERED: &str = "another restore, `entities resume` or FLUSHALL has interfered";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RestorePhase {
@@ -35,24 +42,42 @@ pub(crate) enum RestorePhase {
 }
 
 impl RestorePhase {
-    /// The start of the value of [`RESTORE_KEY`].
-    fn prefix(self, checksum: u64) -> String {
-        let name = match self {
-            RestorePhase::Filling => "filling",
-            RestorePhase::Merging => "merging",
-            RestorePhase::Resuming => "resuming",
-        };
-        format!("{name} {checksum:016x} ")
+    fn name(self) -> &'static str {
+        match self {
+            RestorePhase::Filling => "filling ",
+            RestorePhase::Merging => "merging ",
+            RestorePhase::Resuming => "resuming ",
+        }
     }
 
-    /// The phase of an unfinished restore of the file with this checksum.
+    /// The start of the value of [`RESTORE_KEY`].
+    fn prefix(self, checksum: u64) -> String {
+        format!("{}{checksum:016x} ", self.name())
+    }
+
+    /// The phase in a value of [`RESTORE_KEY`].
+    pub(super) fn of(value: &[u8]) -> Option<RestorePhase> {
+        let all = [RestorePhase::Filling, RestorePhase::Merging, RestorePhase::Resuming];
+        all.into_iter().find(|phase| value.starts_with(phase.name().as_bytes()))
+    }
+
+    /// The phase of an unfinished restore of the file with this checksum. Fails if the cluster
+    /// lacks keys of another file, whose entities this restore would resume.
     pub(crate) async fn read(cluster: &Cluster, checksum: u64) -> Result<Option<Self>, Failure> {
         let mut pipeline = Pipeline::connect(cluster, 0).await?;
         let Reply::Bulk(Some(value)) = pipeline.call(Database::ZERO, &[b"GET", KEY]).await? else {
             return Ok(None);
         };
-        let all = [RestorePhase::Filling, RestorePhase::Merging, RestorePhase::Resuming];
-        Ok(all.into_iter().find(|phase| value.starts_with(phase.prefix(checksum).as_bytes())))
+        match RestorePhase::of(&value) {
+            Some(phase) if value.starts_with(phase.prefix(checksum).as_bytes()) => Ok(Some(phase)),
+            Some(RestorePhase::Filling | RestorePhase::Merging) => Err(Failure::new(format!(
+                "an unfinished restore of another file has paused its entities: repeat that \
+                 restore, run `{} entities resume` to continue without its other keys, or empty \
+                 the cluster with `FLUSHALL`",
+                program_name::get()
+            ))),
+            Some(RestorePhase::Resuming) | None => Ok(None),
+        }
     }
 }
 
@@ -62,6 +87,8 @@ pub(crate) struct EntityPause<'a> {
     checksum: u64,
     owner: u64,
     phase: RestorePhase,
+    /// Until then, a node may apply a write of the process whose pause this one has taken over.
+    pending_writes_until: Option<Instant>,
 }
 
 impl<'a> EntityPause<'a> {
@@ -81,7 +108,11 @@ impl<'a> EntityPause<'a> {
             why => Failure::new(format!("the cluster cannot pause entities: {why}")),
         })?;
         let owner = getrandom::u64().map_err(io::Error::other)?;
-        let mut pause = EntityPause { cluster, pipeline, checksum, owner, phase };
+        let earlier = pipeline.call(Database::ZERO, &[b"GET", KEY]).await?;
+        let pending_writes_until =
+            (earlier != Reply::Bulk(None)).then(|| Instant::now() + cluster.deadline);
+        let mut pause =
+            EntityPause { cluster, pipeline, checksum, owner, phase, pending_writes_until };
         pause.write(&[]).await?;
         Ok(pause)
     }
@@ -96,27 +127,43 @@ impl<'a> EntityPause<'a> {
         self.pipeline.call(Database::ZERO, &command).await.map(drop)
     }
 
-    /// Fails if the pause has been taken over or ended.
-    pub(crate) async fn check(&mut self) -> Result<(), Failure> {
+    async fn is_current(&mut self) -> Result<bool, Failure> {
         let stored = self.pipeline.call(Database::ZERO, &[b"GET", KEY]).await?;
-        if stored == Reply::Bulk(Some(self.value().into_bytes())) {
-            return Ok(());
-        }
-        Err(Failure::new("another restore, `entities resume` or FLUSHALL has interfered"))
+        Ok(stored == Reply::Bulk(Some(self.value().into_bytes())))
     }
 
-    /// Gives up, and keeps the pause visible even if another process has ended it meanwhile.
+    /// Fails if the pause has been taken over or ended.
+    pub(crate) async fn check(&mut self) -> Result<(), Failure> {
+        if self.is_current().await? { Ok(()) } else { Err(Failure::new(INTERFERED)) }
+    }
+
+    /// Gives up, and keeps the pause visible even if another process ends it meanwhile.
     pub(crate) async fn abandon(mut self) {
-        self.phase = RestorePhase::Merging;
+        if self.phase == RestorePhase::Filling && matches!(self.is_current().await, Ok(false)) {
+            self.phase = RestorePhase::Merging;
+        }
+        // Another process resumes every entity that was written before it took over, but its scan
+        // may miss a later one.
+        let condition: &[&[u8]] = if self.phase == RestorePhase::Resuming { &[b"NX"] } else { &[] };
         // Best effort: the caller reports the cause.
-        let _ = self.write(&[b"NX"]).await;
+        let _ = self.write(condition).await;
     }
 
     /// Resumes all entities and jobs of the cluster.
     pub(crate) async fn end(&mut self, counts: &CopyCounts) -> Result<(), Failure> {
+        if let Some(until) = self.pending_writes_until.filter(|until| *until > Instant::now()) {
+            out::progress("");
+            out::note("waiting for the deadline of an earlier restore's pending writes");
+            sleep_until(until).await;
+        }
         let before = self.value();
-        self.phase = RestorePhase::Resuming;
+        let earlier_phase = mem::replace(&mut self.phase, RestorePhase::Resuming);
         self.write(&[b"IFEQ", before.as_bytes()]).await?;
+        if !self.is_current().await? {
+            // Entities may have worked before the last key, so a repetition must write the keys.
+            self.phase = earlier_phase;
+            return Err(Failure::new(INTERFERED));
+        }
         let workers = (0..WORKERS).map(|index| Pipeline::connect(self.cluster, index));
         let mut workers = try_join_all(workers).await?;
         for database in Database::all() {
@@ -124,8 +171,7 @@ impl<'a> EntityPause<'a> {
             let is_empty = self.pipeline.call(database, &[b"DBSIZE"]).await? == Reply::Integer(0);
             let mut cursor = (!is_empty).then(|| b"0".to_vec());
             while let Some(from) = cursor {
-                let scan: [&[u8]; 8] =
-                    [b"SCAN", &from, b"COUNT", PAGE_KEYS, b"MATCH", b"*/*", b"TYPE", b"entity"];
+                let scan: [&[u8]; 6] = [b"SCAN", &from, b"COUNT", PAGE_KEYS, b"TYPE", b"entity"];
                 let (next, keys) = scan_page(&self.pipeline.call(database, &scan).await?)?;
                 self.check().await?;
                 let shares = keys.chunks(keys.len().div_ceil(WORKERS).max(1));

@@ -38,6 +38,11 @@ pub(super) struct OnlineRestore<'a> {
 impl OnlineRestore<'_> {
     /// A key that is left out is counted as failed, and keeps the entities paused.
     pub(super) async fn run(&self, counts: &CopyCounts) -> Result<(), Failure> {
+        let checksum = self.summary.checksum;
+        let mut earlier = None;
+        if self.summary.may_have_entities {
+            earlier = RestorePhase::read(self.cluster, checksum).await?;
+        }
         if let Some(import) = self.summary.import {
             import.report();
             // The cluster's checkpoint would not match the rewound keys.
@@ -48,8 +53,7 @@ impl OnlineRestore<'_> {
         if !self.summary.may_have_entities {
             return self.copy(RestorePass::Keys, None, counts).await.map(drop);
         }
-        let checksum = self.summary.checksum;
-        let phase = match (RestorePhase::read(self.cluster, checksum).await?, self.existing) {
+        let phase = match (earlier, self.existing) {
             // Entities have worked since, so a rewind would repeat their messages and jobs.
             (Some(RestorePhase::Resuming), _) => RestorePhase::Resuming,
             (_, ExistingKeys::Fail) => RestorePhase::Filling,
