@@ -85,12 +85,10 @@ pub(crate) async fn load_libraries(
     Ok(())
 }
 
-/// Restores the scripts and libraries. Users and settings are restored if the cluster has none of
-/// its own, or with `replace_settings`. They come last, because they may lock this client out.
-pub(crate) async fn restore(
+/// Restores the scripts and libraries.
+pub(crate) async fn restore_code(
     cluster: &Cluster,
-    backup: CatalogBackup,
-    replace_settings: bool,
+    backup: &CatalogBackup,
     counts: &CopyCounts,
 ) -> Result<(), Failure> {
     let CatalogBackup { scripts, catalog } = backup;
@@ -104,7 +102,19 @@ pub(crate) async fn restore(
             counts.leave_out("a script", &text);
         }
     }
-    let Catalog { users, settings, .. } = catalog;
+    Ok(())
+}
+
+/// Restores the users and settings if the cluster has none of its own, or with `replace_settings`.
+/// They come last, because they may lock this client out.
+pub(crate) async fn restore_settings(
+    cluster: &Cluster,
+    backup: CatalogBackup,
+    replace_settings: bool,
+    counts: &CopyCounts,
+) -> Result<(), Failure> {
+    let mut clients = ReplicaClients::new(cluster);
+    let Catalog { users, settings, .. } = backup.catalog;
     if users.is_none() && settings.is_empty() {
         return Ok(());
     }

@@ -46,6 +46,8 @@ use tokio::{
 const COUNT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a backup starts again after it has lost too many snapshots.
 const RESTARTS_MAX: usize = 3;
+/// `--replace` would rewind the entities that have worked since their restore.
+const ONLY_SETTINGS: &str = "To restore only users and settings, use --settings without --replace";
 
 #[derive(Args, Debug)]
 pub(super) struct BackupArguments {
@@ -394,7 +396,7 @@ pub(super) async fn restore(
     if existing > 0 && !replace && !missing {
         return Err(Failure::new(format!(
             "the cluster already has {}: add --replace to overwrite existing keys, or --missing to \
-             keep them, or empty the cluster with `FLUSHALL`",
+             keep them, or empty the cluster with `FLUSHALL`. {ONLY_SETTINGS}",
             plural(existing, "key")
         )));
     }
@@ -407,12 +409,23 @@ pub(super) async fn restore(
         (false, false) => ExistingKeys::Fail,
     };
     let online = OnlineRestore { cluster, file, summary, existing };
+    let saved = read_catalog(file)?;
+    let load_code = async {
+        let Some(saved) = &saved else { return Ok(()) };
+        catalog::restore_code(cluster, saved, &counts).await
+    };
     tokio::select! {
-        restored = online.run(&counts) => restored?,
+        restored = online.run(load_code, &counts) => restored?,
         () = counts.report_progress() => return Ok(()),
     }
-    if let Some(saved) = read_catalog(file)? {
-        catalog::restore(cluster, saved, *settings, &counts).await?;
+    if let Some(saved) = saved {
+        let is_complete = || counts.failed.load(Relaxed) == 0;
+        let has_all_keys = is_complete();
+        let restored = catalog::restore_settings(cluster, saved, *settings, &counts).await;
+        if has_all_keys && (restored.is_err() || !is_complete()) {
+            out::note(format!("all keys are restored. {ONLY_SETTINGS}"));
+        }
+        restored?;
     }
     counts.conclude(begun)
 }
@@ -423,7 +436,8 @@ async fn restore_catalog(cluster: &Cluster, file: &Path) -> Result<(), Failure> 
     let saved = read_catalog(file)?.ok_or_else(lacking)?;
     out::note("the cluster has keys, so none is restored: add --replace to restore them too");
     let (counts, begun) = (CopyCounts::default(), Instant::now());
-    catalog::restore(cluster, saved, true, &counts).await?;
+    catalog::restore_code(cluster, &saved, &counts).await?;
+    catalog::restore_settings(cluster, saved, true, &counts).await?;
     counts.conclude(begun)
 }
 

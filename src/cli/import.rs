@@ -103,13 +103,13 @@ pub(super) async fn run(cluster: &Cluster, arguments: &ImportArguments) -> Resul
         let path = &input.path;
         counts.expected.store(summary.keys_to_restore(), Relaxed);
         let restore = OnlineRestore { cluster, file: path, summary, existing };
-        tokio::select! {
-            restored = restore.run(&counts) => restored?,
-            () = counts.report_progress() => return Ok(()),
-        }
         let libraries = read_catalog(path)?.map(|it| it.catalog.libraries.0).unwrap_or_default();
         let codes = libraries.values().map(|library| &library.code);
-        load_libraries(cluster, codes, arguments.replace, &counts).await?;
+        let load_code = load_libraries(cluster, codes, arguments.replace, &counts);
+        tokio::select! {
+            restored = restore.run(load_code, &counts) => restored?,
+            () = counts.report_progress() => return Ok(()),
+        }
         return counts.conclude(begun);
     }
     let (keys, receiver) = key_queue(&cluster.limits);

@@ -17,15 +17,33 @@ use crate::{
 use simpledynamo_data::{entity::pause, rdb, types::StoredEntity};
 use std::{path::Path, rc::Rc, sync::atomic::Ordering::Relaxed};
 
+const PREREQUISITE_PREFIXES: [&[u8]; 2] = [b"@topic/", b"@entities/once/"];
+
 /// One reading of the file.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RestorePass {
     /// Overwrites the running entities, so that none of them works.
     Stop,
-    /// Writes all keys but those of the next pass.
+    /// Writes the keys that a paused entity reads for a client's message: topics, whose end is the
+    /// position of a new subscription, and spilled idempotency keys.
+    Prerequisites,
+    /// Writes all keys but those of the previous and the next pass.
     Keys,
     /// Writes the entities that are too close to the size limit for a pause.
     FullEntities,
+}
+
+impl RestorePass {
+    /// Tests a part of the file without decoding it.
+    fn may_write_from(self, part: &[u8]) -> bool {
+        match self {
+            RestorePass::Stop | RestorePass::FullEntities => rdb::may_have_entities(part),
+            RestorePass::Prerequisites => {
+                PREREQUISITE_PREFIXES.iter().any(|it| memchr::memmem::find(part, it).is_some())
+            }
+            RestorePass::Keys => true,
+        }
+    }
 }
 
 pub(super) struct OnlineRestore<'a> {
@@ -36,8 +54,14 @@ pub(super) struct OnlineRestore<'a> {
 }
 
 impl OnlineRestore<'_> {
-    /// A key that is left out is counted as failed, and keeps the entities paused.
-    pub(super) async fn run(&self, counts: &CopyCounts) -> Result<(), Failure> {
+    /// A key that is left out is counted as failed, and keeps the entities paused. `load_code`
+    /// loads the file's libraries and scripts. It runs before the entities resume, because the
+    /// repetition of a later failure would rewind them.
+    pub(super) async fn run(
+        &self,
+        load_code: impl Future<Output = Result<(), Failure>>,
+        counts: &CopyCounts,
+    ) -> Result<(), Failure> {
         let checksum = self.summary.checksum;
         let mut earlier = None;
         if self.summary.may_have_entities {
@@ -51,7 +75,8 @@ impl OnlineRestore<'_> {
             }
         }
         if !self.summary.may_have_entities {
-            return self.copy(RestorePass::Keys, None, counts).await.map(drop);
+            self.copy(RestorePass::Keys, None, counts).await?;
+            return load_code.await;
         }
         let phase = match (earlier, self.existing) {
             // Entities have worked since, so a rewind would repeat their messages and jobs.
@@ -60,7 +85,7 @@ impl OnlineRestore<'_> {
             (_, ExistingKeys::Keep | ExistingKeys::Replace) => RestorePhase::Merging,
         };
         let mut pause = EntityPause::begin(self.cluster, checksum, phase).await?;
-        let restored = self.copy_and_resume(&mut pause, phase, counts).await;
+        let restored = self.copy_and_resume(&mut pause, phase, load_code, counts).await;
         if restored.is_err() || counts.failed.load(Relaxed) > 0 {
             pause.abandon().await;
             out::progress("");
@@ -77,6 +102,7 @@ impl OnlineRestore<'_> {
         &self,
         pause: &mut EntityPause<'_>,
         phase: RestorePhase,
+        load_code: impl Future<Output = Result<(), Failure>>,
         counts: &CopyCounts,
     ) -> Result<(), Failure> {
         if phase == RestorePhase::Resuming {
@@ -89,8 +115,17 @@ impl OnlineRestore<'_> {
                 self.copy(RestorePass::Stop, Some(pause), &stopped).await?;
                 counts.failed.fetch_add(stopped.failed.into_inner(), Relaxed);
             }
-            if self.copy(RestorePass::Keys, Some(pause), counts).await? {
+            self.copy(RestorePass::Prerequisites, Some(pause), counts).await?;
+            let has_full_entity = self.copy(RestorePass::Keys, Some(pause), counts).await?;
+            load_code.await?;
+            if has_full_entity && counts.failed.load(Relaxed) == 0 {
                 self.copy(RestorePass::FullEntities, Some(pause), counts).await?;
+            } else if has_full_entity {
+                out::progress("");
+                out::note(
+                    "entities that are too large for a pause are not restored, because they would \
+                     work at once",
+                );
             }
         }
         if counts.failed.load(Relaxed) == 0 {
@@ -117,7 +152,7 @@ impl OnlineRestore<'_> {
             while let Some(BackupPart { bytes, .. }) = reader.next_part().map_err(&in_file)? {
                 // A long run of skipped keys must not make the writers' requests time out.
                 tokio::task::yield_now().await;
-                if pass != RestorePass::Keys && !rdb::may_have_entities(&bytes) {
+                if !pass.may_write_from(&bytes) {
                     continue;
                 }
                 if let Some(pause) = &mut pause {
@@ -127,6 +162,8 @@ impl OnlineRestore<'_> {
                 while let Some(entry) = part.next_entry().map_err(&in_file)? {
                     let entry = self.summary.normalize(entry).map_err(&in_file)?;
                     let Some(mut entry) = entry else { continue };
+                    let is_prerequisite = self.summary.may_have_entities
+                        && PREREQUISITE_PREFIXES.iter().any(|it| entry.key.starts_with(it));
                     let entity = entry.content.collection::<StoredEntity>().map(Rc::make_mut);
                     let is_selected = match entity {
                         Some(entity) => {
@@ -137,9 +174,11 @@ impl OnlineRestore<'_> {
                                 entity.timers.clear();
                                 pause::pause_within(entity, bytes_max);
                             }
-                            pass == RestorePass::Stop
-                                || is_full == (pass == RestorePass::FullEntities)
+                            let last =
+                                if is_full { RestorePass::FullEntities } else { RestorePass::Keys };
+                            pass == RestorePass::Stop || pass == last
                         }
+                        None if is_prerequisite => pass == RestorePass::Prerequisites,
                         None => pass == RestorePass::Keys,
                     };
                     if is_selected && !put_entry(entry, &keys, counts).await {
