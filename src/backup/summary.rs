@@ -1,7 +1,7 @@
 //! The summary of a backup file, which a restore needs before it writes the first key.
 
-use super::{BackupInput, catalog, file::BackupReader, follow::UnfinishedImport};
-use crate::local::failure::Failure;
+use super::{BackupInput, RestorePhase, catalog, file::BackupReader, follow::UnfinishedImport};
+use crate::{common::out, local::failure::Failure};
 use simpledynamo_data::{
     entity::pause::{self, RESTORE_KEY},
     rdb::{self, FileEntry},
@@ -17,6 +17,8 @@ pub(crate) struct FileSummary {
     pub(crate) may_have_entities: bool,
     /// The live import during which the backup was taken.
     pub(crate) import: Option<UnfinishedImport>,
+    /// The phase of the restore during which the backup was taken.
+    pub(crate) restore: Option<RestorePhase>,
 }
 
 impl FileSummary {
@@ -31,7 +33,9 @@ impl FileSummary {
             summary.keys += part.keys;
             catalog::in_part(&part.bytes).map_err(in_file)?;
             summary.may_have_entities |= rdb::may_have_entities(&part.bytes);
-            if !decode && !UnfinishedImport::may_be_in(&part.bytes) {
+            let may_have_restore =
+                memchr::memmem::find(&part.bytes, RESTORE_KEY.as_bytes()).is_some();
+            if !decode && !may_have_restore && !UnfinishedImport::may_be_in(&part.bytes) {
                 continue;
             }
             let mut entries = rdb::File::part(part.bytes);
@@ -39,20 +43,37 @@ impl FileSummary {
             let in_part = |why| in_file(format!("part {number} cannot be restored: {why}"));
             while let Some(entry) = entries.next_entry().map_err(in_part)? {
                 summary.import = summary.import.or(UnfinishedImport::of(&entry));
+                if let KeyData::Text(value) = &entry.content
+                    && is_restore_key(&entry)
+                {
+                    summary.restore = RestorePhase::of(value);
+                }
             }
         }
         Ok(FileSummary { checksum: reader.checksum, ..summary })
     }
 
-    /// The number of keys without the checkpoint of an import.
+    /// The number of keys without those in which an import or restore has recorded its progress.
     pub(crate) fn keys_to_restore(&self) -> u64 {
-        self.keys.saturating_sub(self.import.is_some().into())
+        let records = u64::from(self.import.is_some()) + u64::from(self.restore.is_some());
+        self.keys.saturating_sub(records)
+    }
+
+    /// Prints notes on an import or restore that ran during the backup.
+    pub(crate) fn report_unfinished(&self) {
+        self.import.into_iter().for_each(UnfinishedImport::report);
+        if self.restore.is_some_and(|phase| phase != RestorePhase::Resuming) {
+            out::note(
+                "the backup was taken during an unfinished restore, so it may have only a part of \
+                 that restore's keys",
+            );
+        }
     }
 
     /// Removes from an entry the traces of an import or restore that ran during the backup. Returns
     /// `None` for the key in which that command has recorded its progress.
     pub(crate) fn normalize(&self, mut entry: FileEntry) -> Result<Option<FileEntry>, String> {
-        if entry.database == 0 && entry.key == RESTORE_KEY {
+        if is_restore_key(&entry) {
             return Ok(None);
         }
         if let KeyData::Entity(entity) = &mut entry.content {
@@ -63,4 +84,8 @@ impl FileSummary {
             None => Ok(Some(entry)),
         }
     }
+}
+
+fn is_restore_key(entry: &FileEntry) -> bool {
+    entry.database == 0 && entry.key == RESTORE_KEY
 }

@@ -2,7 +2,7 @@
 
 use super::{Failure, out};
 use crate::{
-    backup::{BackupInput, FileSummary, file::BackupReader, follow::UnfinishedImport},
+    backup::{BackupInput, FileSummary, file::BackupReader},
     common::{permissions, plural::plural},
 };
 use clap::Args;
@@ -52,7 +52,7 @@ pub(super) fn run(arguments: &ConvertArguments) -> Result<(), Failure> {
 fn write(arguments: &ConvertArguments, mut file: File) -> Result<u64, Failure> {
     let input = BackupInput::repeatable(&arguments.backup)?;
     let summary = FileSummary::of(&input, false)?;
-    summary.import.into_iter().for_each(UnfinishedImport::report);
+    summary.report_unfinished();
     let in_input = |why: String| Failure::new(format!("{}: {why}", input.name));
     let mut reader = BackupReader::open(&input.path).map_err(in_input)?;
     let (mut bytes, mut sum) = (arguments.release.header().into_bytes(), FileChecksum::default());

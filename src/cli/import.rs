@@ -138,10 +138,11 @@ pub(super) async fn run(cluster: &Cluster, arguments: &ImportArguments) -> Resul
     }
 }
 
-/// Returns the summary of a backup whose entities or deferred expiries a plain copy would damage.
+/// Returns the summary of a backup that has entities, or an unfinished import or restore.
 fn summary_if_restore_needed(input: &BackupInput) -> Option<FileSummary> {
     let summary = FileSummary::of(input, false).ok()?;
-    (summary.may_have_entities || summary.import.is_some()).then_some(summary)
+    let is_unfinished = summary.import.is_some() || summary.restore.is_some();
+    (summary.may_have_entities || is_unfinished).then_some(summary)
 }
 
 /// Queues the keys of a file, and returns its function libraries.

@@ -8,7 +8,6 @@ use crate::{
     backup::{
         CopyCounts, FileSummary, catalog, database,
         file::{BackupPart, BackupReader},
-        follow::UnfinishedImport,
     },
     config::Cluster,
 };
@@ -68,7 +67,7 @@ pub(super) async fn restore(
     for id in only {
         cluster.node(*id)?;
     }
-    summary.import.into_iter().for_each(UnfinishedImport::report);
+    summary.report_unfinished();
     let summary = *summary;
     let counts = Arc::new(CopyCounts {
         expected: summary.keys_to_restore().into(),

@@ -67,12 +67,10 @@ impl OnlineRestore<'_> {
         if self.summary.may_have_entities {
             earlier = RestorePhase::read(self.cluster, checksum).await?;
         }
-        if let Some(import) = self.summary.import {
-            import.report();
-            // The cluster's checkpoint would not match the rewound keys.
-            if self.existing == ExistingKeys::Replace {
-                end_import(self.cluster).await?;
-            }
+        self.summary.report_unfinished();
+        // The cluster's checkpoint would not match the rewound keys.
+        if self.summary.import.is_some() && self.existing == ExistingKeys::Replace {
+            end_import(self.cluster).await?;
         }
         if !self.summary.may_have_entities {
             self.copy(RestorePass::Keys, None, counts).await?;
