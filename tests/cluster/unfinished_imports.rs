@@ -1,7 +1,13 @@
 //! Live imports whose source is lost. `tests/external/migration` has imports from real servers.
 
 use crate::support::{LocalNodes, decode, free_ports};
-use std::{io::Write, process::Stdio};
+use std::{
+    fs,
+    io::{Read, Write},
+    net::TcpListener,
+    process::Stdio,
+    thread,
+};
 
 /// The source's expiry of the key `session` and of the field `cart/item`.
 const EXPIRY: u64 = 9_000_000_000_000;
@@ -75,6 +81,22 @@ fn a_backup_of_an_unfinished_import_gets_the_real_expiries() {
 }
 
 #[test]
+fn an_import_from_a_pipe_gets_the_real_expiries() {
+    let mut node = importing("following");
+    node.run("backup all.rdb").unwrap();
+    node.run("convert all.rdb redis.rdb --for redis-8").unwrap();
+    for file in ["all.rdb", "redis.rdb"] {
+        node.connect("1").ok("FLUSHALL");
+        let (input, mut pipe) = std::io::pipe().unwrap();
+        node.spawn(file, node.command("import /dev/stdin").stdin(input));
+        pipe.write_all(&fs::read(node.path(file)).unwrap()).unwrap();
+        drop(pipe);
+        assert_eq!(node.exit_code(file), Some(0));
+        check_real_expiries(&node);
+    }
+}
+
+#[test]
 fn distant_expiries_stay_in_a_backup_without_a_checkpoint() {
     let node = importing("following");
     node.connect("1").ok("SET dynamo:import mine");
@@ -85,24 +107,69 @@ fn distant_expiries_stay_in_a_backup_without_a_checkpoint() {
     assert_eq!(node.connect("1").ask("PEXPIRETIME expired"), format!(":{}", KEY_DEFERRAL + 1));
 }
 
+fn check_finished_after_confirmation(phase: &str, address: &str) {
+    let node = importing(phase);
+    let before = node.connect("1").ask("GET dynamo:import");
+    let (code, text) = finish(&node, address, "");
+    assert!(code == 1 && text.contains("ends at offset 77"), "{text}");
+    assert_eq!(node.connect("1").ask("GET dynamo:import"), before);
+    let (code, text) = finish(&node, address, "\n");
+    assert_eq!(code, i32::from(phase == "loading"), "{text}");
+    assert_eq!(text.contains("only a part"), phase == "loading", "{text}");
+    assert!(text.contains("has ended without the source"), "{text}");
+    check_real_expiries(&node);
+    let (code, text) = finish(&node, address, "\n");
+    assert!(code == 1 && !text.contains("Enter"), "{text}");
+}
+
 #[test]
 fn an_import_is_finished_without_its_source_after_a_confirmation() {
-    let unreachable = format!("127.0.0.1:{}", free_ports(1)[0]);
-    for (phase, address, expected) in
-        [("following", &unreachable[..], 0), ("finishing", "", 0), ("loading", "", 1)]
-    {
-        let node = importing(phase);
-        let before = node.connect("1").ask("GET dynamo:import");
-        let (code, text) = finish(&node, address, "");
-        assert!(code == 1 && text.contains("ends at offset 77"), "{text}");
-        assert_eq!(node.connect("1").ask("GET dynamo:import"), before);
-        let (code, text) = finish(&node, address, "\n");
-        assert_eq!(code, expected, "{text}");
-        assert_eq!(text.contains("only a part"), phase == "loading", "{text}");
-        check_real_expiries(&node);
-        let (code, text) = finish(&node, address, "\n");
-        assert!(code == 1 && !text.contains("Enter"), "{text}");
+    for phase in ["following", "finishing", "loading"] {
+        check_finished_after_confirmation(phase, "");
     }
+}
+
+#[test]
+#[ignore = "long tier"]
+fn an_import_is_finished_with_the_address_of_its_lost_source() {
+    check_finished_after_confirmation("following", &format!("127.0.0.1:{}", free_ports(1)[0]));
+}
+
+/// Starts a `--finish` that has its confirmation already, and whose source does not listen.
+fn finish_during_outage(port: u16) -> LocalNodes {
+    let mut node = importing("following");
+    let (input, mut script) = std::io::pipe().unwrap();
+    script.write_all(b"\n").unwrap();
+    let line = format!("import --follow --finish 127.0.0.1:{port}");
+    node.spawn("finish", node.command(&line).stdin(input));
+    node.await_log("finish", "for the source");
+    node
+}
+
+#[test]
+fn a_short_outage_of_the_source_does_not_end_the_import() {
+    let port = free_ports(1)[0];
+    let mut node = finish_during_outage(port);
+    let source = TcpListener::bind(("127.0.0.1", port)).unwrap();
+    thread::spawn(move || {
+        for mut stream in source.incoming().flatten() {
+            while stream.read(&mut [0; 1_024]).is_ok_and(|bytes| bytes > 0) {
+                let _ = stream.write_all(b"-ERR the source is back\r\n");
+            }
+        }
+    });
+    assert_eq!(node.exit_code("finish"), Some(1));
+    assert!(node.log("finish").contains("the source is back"), "{}", node.log("finish"));
+    assert_eq!(node.connect("1").ask("EXISTS dynamo:import expired"), ":2");
+}
+
+#[test]
+fn a_mistyped_address_does_not_end_an_import_that_advances() {
+    let mut node = finish_during_outage(free_ports(1)[0]);
+    node.connect("1").ok(&checkpoint("following", 78));
+    assert_eq!(node.exit_code("finish"), Some(1));
+    assert!(node.log("finish").contains("another importer still follows"));
+    assert_eq!(node.connect("1").ask("EXISTS dynamo:import expired"), ":2");
 }
 
 #[test]

@@ -266,6 +266,7 @@ fn check_killed_restore(replication: &str) {
     target.check_paused();
     // Node 2 is dead during the repetition.
     drop(target.rings.remove(1));
+    target.nodes.shorten_deadline();
     target.nodes.run("restore all.rdb").unwrap();
     target.check_complete();
 }
@@ -291,6 +292,7 @@ fn check_killed_replacement(replication: &str) {
     target.check_paused();
     target.kill_restore();
     drop(lock);
+    target.nodes.shorten_deadline();
     assert!(target.nodes.run("restore all.rdb").unwrap_err().contains("add --replace"));
 
     // The repetition is killed while it resumes the entities.
@@ -324,6 +326,7 @@ fn a_restore_that_skips_a_key_fails_and_keeps_its_entities_paused() {
     let lock = target.stall_after_entities();
     target.kill_restore();
     drop(lock);
+    target.nodes.shorten_deadline();
     target.redis("DEL branch/0");
     runtime().block_on(target.rings[0].get::<Branch>("0").ask(Report)).unwrap();
     target.redis("SET plain other");
@@ -350,6 +353,7 @@ fn an_operator_resumes_the_entities_of_an_abandoned_restore() {
     drop(lock);
     assert!(target.nodes.run("entities").unwrap().contains(WARNING));
     assert_eq!(target.nodes.metric("1", "dynamo_entities_paused"), 1);
+    target.nodes.shorten_deadline();
     target.nodes.run("entities resume").unwrap();
     target.await_idle(1..BRANCHES);
     assert_eq!(target.audit(200).0.reports, 1);
@@ -360,6 +364,7 @@ fn an_operator_resumes_the_entities_of_an_abandoned_restore() {
 fn a_restore_fails_if_its_entities_are_resumed_early() {
     let mut target = Target::configure("quorum").started();
     let lock = target.stall("restore all.rdb");
+    target.nodes.shorten_deadline();
     target.nodes.run("entities resume").unwrap();
     drop(lock);
     assert_eq!(target.nodes.exit_code("restore"), Some(1));

@@ -187,6 +187,12 @@ impl LocalNodes {
         text
     }
 
+    /// Gives later commands a deadline of 1 s, which a repeated restore waits out. Running nodes
+    /// keep theirs.
+    pub(crate) fn shorten_deadline(&self) {
+        self.edit(|text| text.replace(super::LONG_DEADLINE, "deadline = \"1s\"\n"));
+    }
+
     /// Kills the node, and deletes its directory.
     pub(crate) fn wipe(&mut self, id: &str) {
         self.kill(id);
