@@ -22,6 +22,7 @@ const START: u8 = 0;
 const END: u8 = 0xff;
 const HAS_ALIASES: u8 = 1;
 const HAS_LIST: u8 = 2;
+const HAS_SET: u8 = 4;
 const FIELD_BYTES: usize = 8;
 
 /// All occurrences of one field in a message.
@@ -40,6 +41,8 @@ pub struct FieldDigest {
     pub has_aliases: bool,
     /// Whether the order of some elements has entered the hashes.
     pub has_list: bool,
+    /// Whether some elements are hashed without their order, unlike those of a list or a sorted set.
+    pub has_set: bool,
 }
 
 impl FieldDigest {
@@ -50,7 +53,8 @@ impl FieldDigest {
         field.is_used |= is_used;
     }
 
-    /// Whether the common fields have the same values, and all others are unused.
+    /// Whether the common fields have the same values, and all others are unused additions to one of
+    /// the messages.
     #[must_use]
     pub fn matches(&self, other: &FieldDigest) -> bool {
         let is_covered = |one: &FieldDigest, other: &FieldDigest| {
@@ -59,7 +63,16 @@ impl FieldDigest {
                 None => !field.is_used,
             })
         };
-        is_covered(self, other) && is_covered(other, self)
+        is_covered(self, other) && is_covered(other, self) && !self.has_other_names(other)
+    }
+
+    /// Whether each message has a field that the other lacks, as two variants of a flattened or
+    /// untagged enum do.
+    fn has_other_names(&self, other: &FieldDigest) -> bool {
+        let has_more = |one: &FieldDigest, other: &FieldDigest| {
+            one.fields.keys().any(|name| !other.fields.contains_key(name))
+        };
+        has_more(self, other) && has_more(other, self)
     }
 
     /// The digest of a command. `None` unless each of its messages has one.
@@ -76,6 +89,7 @@ impl FieldDigest {
             }
             all.has_aliases |= digest.has_aliases;
             all.has_list |= digest.has_list;
+            all.has_set |= digest.has_set;
             if all.fields.len() > FIELDS_MAX {
                 return None;
             }
@@ -90,7 +104,9 @@ impl FieldDigest {
         let (value, schema) = schema::split(encoded).filter(|_| self.fields.len() <= FIELDS_MAX)?;
         let mut to = Packer::with_capacity(schema.len() + (self.fields.len() + 1) * FIELD_BYTES);
         to.raw(schema);
-        let flags = u8::from(self.has_aliases) * HAS_ALIASES + u8::from(self.has_list) * HAS_LIST;
+        let flags = u8::from(self.has_aliases) * HAS_ALIASES
+            + u8::from(self.has_list) * HAS_LIST
+            + u8::from(self.has_set) * HAS_SET;
         to.raw(&[START, flags]);
         for (name, field) in &self.fields {
             to.fixed64(u64::from(name | u32::from(field.is_used)) << 32 | u64::from(field.values));
@@ -110,6 +126,7 @@ impl FieldDigest {
         let mut digest = FieldDigest {
             has_aliases: flags & HAS_ALIASES != 0,
             has_list: flags & HAS_LIST != 0,
+            has_set: flags & HAS_SET != 0,
             ..FieldDigest::default()
         };
         for field in fields.as_chunks::<FIELD_BYTES>().0.iter().copied().map(u64::from_le_bytes) {
@@ -157,7 +174,7 @@ mod tests {
     use proptest::{prelude::ProptestConfig, proptest, test_runner::RngSeed};
 
     fn digest_of(fields: &[(u64, u64, bool)]) -> FieldDigest {
-        let mut digest = FieldDigest { has_list: true, ..FieldDigest::default() };
+        let mut digest = FieldDigest { has_list: true, has_set: true, ..FieldDigest::default() };
         fields.iter().for_each(|&(name, values, is_used)| digest.add(name, values, is_used));
         digest
     }

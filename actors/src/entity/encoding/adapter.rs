@@ -33,6 +33,16 @@ pub(super) fn read_message_pack<'de, T: DeserializeOwned>(
     }
 }
 
+thread_local!(static HAS_OMITTED_FIELD: Cell<bool> = const { Cell::new(false) });
+
+/// Whether `decode` reads a struct that has the field which it omits. Omission does not reach the
+/// contents of a tagged or untagged enum, because serde buffers them.
+pub(super) fn can_omit(decode: impl FnOnce()) -> bool {
+    HAS_OMITTED_FIELD.set(false);
+    decode();
+    HAS_OMITTED_FIELD.get()
+}
+
 /// Decodes JSON. Any client can write it, so only an unknown name suggests another program.
 pub(in crate::entity) fn read_json<T: DeserializeOwned>(json: &[u8]) -> Decoded<T> {
     let mut input = serde_json::Deserializer::from_slice(json);
@@ -56,6 +66,14 @@ struct Notes<'de> {
     fault: Cell<Fault>,
     last_string: Cell<&'de str>,
     ignored: Cell<Option<&'de str>>,
+}
+
+impl Notes<'_> {
+    fn note_struct(&self, fields: &[&str]) {
+        if !self.omitted.is_empty() && fields.contains(&self.omitted) {
+            HAS_OMITTED_FIELD.set(true);
+        }
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -158,9 +176,20 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Adapter<'_, 'de, D> {
         deserialize_enum(name: &'static str, variants: &'static [&'static str])
     }
     forward_requests!(Unit: deserialize_unit(), deserialize_unit_struct(name: &'static str));
-    forward_requests! {
-        Struct: deserialize_struct(name: &'static str, fields: &'static [&'static str])
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Decoded<V::Value> {
+        self.place.notes.note_struct(fields);
+        let visitor = self.place.wanting(Wanted::Struct, visitor);
+        self.inner
+            .deserialize_struct(name, fields, visitor)
+            .map_err(|why| self.place.typed_error(&why))
     }
+
     narrow_integers! {
         deserialize_u8, deserialize_u16, deserialize_u32, deserialize_u64, deserialize_i8,
         deserialize_i16, deserialize_i32, deserialize_i64
@@ -352,6 +381,7 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Adapter<'_, 'de, A> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Decoded<V::Value> {
+        self.place.notes.note_struct(fields);
         let value = self.inner.struct_variant(fields, self.place.wanting(Wanted::Struct, visitor));
         value.map_err(|why| self.place.typed_error(&why))
     }

@@ -4,7 +4,9 @@
 //! edit changes it: names take the place of positions, `Some(x)` is `x`, and an integer has no width.
 //! Digests are stored, so the hashes must never change.
 
-use super::{DecodeWithout, StackLimit, defaults, reader, schema::Field, verdicts::Question};
+use super::{
+    DecodeWithout, StackLimit, adapter, defaults, reader, schema::Field, verdicts::Question,
+};
 use serde::{Serialize, Serializer, ser};
 use simpledynamo_data::{common::splitmix::nth as mix, entity::field_digest::FieldDigest};
 use std::{
@@ -27,10 +29,13 @@ pub(super) fn digest<T: Serialize>(
     let without =
         |(position, name): Field<'_>| Hashes::of(&decode(bytes, position, name)?, Vec::new());
     let has_nonzero_default = |field: &Field<'static>| {
-        Question::new((shape, field)).answer(|| without(*field).is_some_and(|it| it.uses(*field)))
+        // The field may also vanish, because its default is skipped.
+        let differs_from_zero = |it: Hashes| it.uses(*field) || !it.writes(*field);
+        Question::new((shape, field)).answer(|| without(*field).is_some_and(differs_from_zero))
     };
     // A new field is usually the last one.
-    let tried = fields.iter().rev().copied().take(defaults::tries_max(bytes.len()));
+    let tries_max = defaults::tries_max(bytes.len());
+    let tried = fields.iter().rev().copied().take(tries_max).filter(|it| hashes.writes(*it));
     let is_default = |field| without(field).is_some_and(|it| it.sums().eq(hashes.sums()));
     let defaults = Vec::from_iter(tried.filter(has_nonzero_default).map(|it| (it, is_default(it))));
     if !defaults.is_empty() {
@@ -38,13 +43,21 @@ pub(super) fn digest<T: Serialize>(
     }
     let mut digest = FieldDigest::default();
     digest.has_list = hashes.has_list;
+    digest.has_set = hashes.has_set;
     digest.has_aliases = shape.answer(|| {
         let mut variants = hashes.variants.iter().chain(&[""]);
         variants
             .any(|variant| reader::finds_alias(variant, |at, name| drop(decode(bytes, at, name))))
     });
-    for (name, FieldHash { hash, .. }) in hashes.fields {
-        digest.add(name, hash.sum, hash.is_used);
+    // A zero counts as unused unless its field's default is known, and must not match a skipped value.
+    let has_known_default = |(position, name): Field<'static>| {
+        let can_omit = || adapter::can_omit(|| drop(decode(bytes, position, name)));
+        fields.len() <= tries_max && Question::new((shape, "omitted", name)).answer(can_omit)
+    };
+    for (name, FieldHash { field, hash, is_written }) in hashes.fields {
+        if is_written || !field.is_some_and(has_known_default) {
+            digest.add(name, hash.sum, hash.is_used);
+        }
     }
     Some(digest)
 }
@@ -62,10 +75,13 @@ impl Hash {
     }
 }
 
+#[derive(Default)]
 struct FieldHash {
     /// `None` unless a struct names the field.
     field: Option<Field<'static>>,
     hash: Hash,
+    /// False if `skip_serializing_if` has skipped every occurrence.
+    is_written: bool,
 }
 
 struct Hashes {
@@ -74,6 +90,7 @@ struct Hashes {
     fields: BTreeMap<u64, FieldHash>,
     variants: BTreeSet<&'static str>,
     has_list: bool,
+    has_set: bool,
     /// The fields whose default is not zero, and whether they have it. Any other field is unused if
     /// it is zero.
     defaults: Vec<(Field<'static>, bool)>,
@@ -86,16 +103,22 @@ impl Hashes {
             fields: BTreeMap::new(),
             variants: BTreeSet::new(),
             has_list: false,
+            has_set: false,
             defaults,
             stack: StackLimit::for_writing(),
         };
         let root = value.serialize(Hasher::new(&mut all, Place::default())).ok()?;
-        all.fields.insert(0, FieldHash { field: None, hash: Hash { is_used: true, ..root } });
+        let hash = Hash { is_used: true, ..root };
+        all.fields.insert(0, FieldHash { field: None, hash, is_written: true });
         Some(all)
     }
 
     fn uses(&self, field: Field<'_>) -> bool {
         self.fields.values().any(|it| it.field == Some(field) && it.hash.is_used)
+    }
+
+    fn writes(&self, field: Field<'_>) -> bool {
+        self.fields.values().any(|it| it.field == Some(field) && it.is_written)
     }
 
     fn sums(&self) -> impl Iterator<Item = (u64, u64)> {
@@ -188,17 +211,27 @@ impl<'a> Hasher<'a> {
         &mut self,
         name: u64,
         text: Option<&'static str>,
-        value: &T,
+        value: Option<&T>,
     ) -> Hashed<()> {
         let field = text.map(|text| (self.next, text));
         self.next += 1;
         let has_default = self.all.defaults.iter().find(|it| Some(it.0) == field).map(|it| it.1);
         let is_default = self.place.is_default || has_default == Some(true);
-        let mut hash = self.part(Place { is_default, ..self.place.named(name) }, value)?;
+        let place = Place { is_default, ..self.place.named(name) };
+        let mut hash = match value {
+            Some(value) => self.part(place, value)?,
+            None => place.leaf(Leaf::None, 0, false),
+        };
+        // A flattened variant without contents has only its name and its place.
+        if self.key.1 && hash.sum == 0 {
+            hash.add(place.leaf(Leaf::Variant, name, type_name::<T>() == "()"));
+        }
         hash.is_used = !is_default && (hash.is_used || has_default == Some(false));
+        let entry = self.all.fields.entry(mix(self.place.name, name)).or_default();
+        entry.is_written |= value.is_some();
         if !self.place.is_in_key {
-            let entry = self.all.fields.entry(mix(self.place.name, name));
-            entry.or_insert(FieldHash { field, hash: Hash::default() }).hash.add(hash);
+            entry.field = entry.field.or(field);
+            entry.hash.add(hash);
             self.hash.is_used |= hash.is_used;
         } else if hash.is_used {
             self.hash.add(hash);
@@ -207,11 +240,15 @@ impl<'a> Hasher<'a> {
     }
 
     fn named_field<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Hashed<()> {
-        self.field(xxh3_64(name.as_bytes()), Some(name), value)
+        self.field(xxh3_64(name.as_bytes()), Some(name), Some(value))
+    }
+
+    fn skipped_field(&mut self, name: &'static str) -> Hashed<()> {
+        self.field::<()>(xxh3_64(name.as_bytes()), Some(name), None)
     }
 
     fn numbered_field<T: Serialize + ?Sized>(&mut self, value: &T) -> Hashed<()> {
-        self.field(mix(0, self.next as u64 + 1), None, value)
+        self.field(mix(0, self.next as u64 + 1), None, Some(value))
     }
 
     fn variant(mut self, index: u32, name: &'static str) -> Hasher<'a> {
@@ -369,6 +406,7 @@ impl Serializer for Hasher<'_> {
             if is_set {
                 let key = self.key(&element)?;
                 self.member(key);
+                self.all.has_set = true;
             } else {
                 self.element(&element)?;
             }
@@ -409,7 +447,7 @@ impl ser::SerializeMap for Hasher<'_> {
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Hashed<()> {
         let (key, is_field) = self.key;
         if is_field {
-            return self.field(key, None, value);
+            return self.field(key, None, Some(value));
         }
         self.member(key);
         let hash = self.part(self.place.step(key), value)?;
@@ -434,7 +472,7 @@ macro_rules! hash_parts {
             }
 
             $(fn $skip(&mut self, name: &'static str) -> Hashed<()> {
-                self.named_field(name, &None::<()>)
+                self.skipped_field(name)
             })?
 
             fn end(self) -> Hashed {

@@ -4,7 +4,7 @@ use super::{Keys, args_of};
 use serde::{Deserialize, Serialize};
 use simpledynamo_actors::entity::{self, Cx, Entity, EntityTypes, Handle, Takes};
 use simpledynamo_data::{entity as commands, frame::Frame};
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 /// Declares a version of the entity type for each message type.
 macro_rules! versions {
@@ -48,6 +48,24 @@ versions! {
     Credited: Credit = enum Credit { #[serde(alias = "Deposit")] Credit(u8), Withdraw(u8) }
     Listed: List = struct List(Vec<u8>);
     Shuffled: Set = #[derive(Clone)] #[serde(into = "Vec<u8>")] struct Set(HashSet<u8>);
+    Hashed: HashedSet = struct HashedSet(HashSet<u8>);
+    Sorted: SortedSet = struct SortedSet(BTreeSet<u8>);
+    Labeled: LabeledPay = struct LabeledPay { labels: HashSet<u8>, cents: u32, tip: u32 }
+    Switched: Switch = struct Switch { id: u64, #[serde(flatten)] action: Action }
+    Tagged: Tags = struct Tags { id: u64, #[serde(default)] tags: Vec<u8> }
+    Skipping: SkippedTags = struct SkippedTags {
+        id: u64,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        tags: Vec<u8>,
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+enum Action {
+    Freeze,
+    Unfreeze,
+    Limit(u8),
+    Frozen(bool),
 }
 
 impl From<Set> for Vec<u8> {
@@ -135,6 +153,32 @@ fn another_message_is_refused_after_a_compatible_edit() {
     // These have the same bytes.
     assert!(!is_same(&PAY, &SwappedPay { tip: 5, cents: 1 }));
     assert!(!is_same(&Change::Deposit(1), &ReorderedChange::Withdraw(1)));
+}
+
+#[test]
+fn another_variant_of_a_flattened_enum_is_refused() {
+    let switch = |action| Switch { id: 1, action };
+    assert!(is_same(&switch(Action::Freeze), &switch(Action::Freeze)));
+    assert!(!is_same(&switch(Action::Freeze), &switch(Action::Unfreeze)));
+    assert!(!is_same(&switch(Action::Limit(0)), &switch(Action::Frozen(false))));
+}
+
+#[test]
+fn the_same_bytes_are_repeated_after_a_set_changes_its_type() {
+    let set = HashedSet((0..20).collect());
+    assert!(is_same(&set, &List(set.0.iter().copied().collect())));
+    assert!(is_same(&HashedSet([1].into()), &SortedSet([1].into())));
+    assert!(!is_same(&HashedSet([1].into()), &SortedSet([2].into())));
+    // These have the same bytes in another order.
+    let pay = |cents, tip| LabeledPay { labels: (0..20).collect(), cents, tip };
+    assert!(!is_same(&pay(1, 2), &pay(2, 1)));
+}
+
+#[test]
+fn a_message_is_repeated_after_its_empty_field_is_skipped() {
+    let skipping = |tags| SkippedTags { id: 1, tags };
+    assert!(is_same(&Tags { id: 1, tags: Vec::new() }, &skipping(Vec::new())));
+    assert!(!is_same(&Tags { id: 1, tags: vec![0] }, &skipping(Vec::new())));
 }
 
 #[test]

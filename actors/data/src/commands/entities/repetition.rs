@@ -40,8 +40,16 @@ impl Earlier<'_> {
         // A renamed field or variant is known only by its position.
         let may_be_renamed = earlier.has_aliases || fields.has_aliases;
         // A hand-written `Serialize` can fill a list from a hash map.
-        let may_be_shuffled = || fields.has_list && digest(&plain) != self.byte_digest;
-        earlier.matches(&fields) || ((may_be_renamed || may_be_shuffled()) && has_same_bytes())
+        let may_be_shuffled = earlier.has_list || fields.has_list;
+        // A hash set has the encoding of a list or a sorted set, but another hash.
+        let may_be_retyped = earlier.has_set || fields.has_set;
+        if earlier.matches(&fields) {
+            true
+        } else if digest(&plain) == self.byte_digest {
+            may_be_renamed || may_be_retyped
+        } else {
+            (may_be_renamed || may_be_shuffled) && has_same_bytes()
+        }
     }
 }
 

@@ -82,6 +82,55 @@ fn a_field_is_added_at_any_place() {
 }
 
 #[test]
+fn variants_without_a_tag_differ_although_they_are_zero() {
+    types! {
+        enum Action { Freeze, Unfreeze, Reset {}, Clear {} }
+        struct Switch<T> { id: u8, #[serde(flatten)] action: T }
+        #[derive(Eq, Hash)] #[serde(untagged)]
+        enum Query { Tail { from: u8 }, Last { count: u8 } }
+    }
+    fn list<const N: usize>(actions: [Action; N]) -> Vec<Switch<Action>> {
+        actions.map(|action| Switch { id: 1, action }).into()
+    }
+    use {Action::*, Query::*};
+    let matches = [
+        is_same(list([Freeze]), list([Unfreeze])),
+        is_same(list([Freeze, Unfreeze]), list([Unfreeze, Freeze])),
+        is_same(list([Reset {}, Clear {}]), list([Clear {}, Reset {}])),
+        is_same(Switch { id: 1, action: None::<Action> }, Switch { id: 1, action: Some(Freeze) }),
+        is_same(Tail { from: 0 }, Last { count: 0 }),
+        is_same(HashSet::from([Tail { from: 0 }]), HashSet::from([Last { count: 0 }])),
+    ];
+    assert_eq!(matches, [false; 6]);
+}
+
+#[test]
+fn a_skipped_field_has_its_default() {
+    fn is_true(flag: &bool) -> bool {
+        *flag
+    }
+    types! {
+        struct Tags { cents: u64, #[serde(default, skip_serializing_if = "Vec::is_empty")] added: Vec<u8> }
+        struct Quiet {
+            #[serde(default = "yes", skip_serializing_if = "is_true")] notifies: bool,
+            cents: u64,
+            text: String,
+        }
+        #[serde(tag = "kind")] enum Order { Place(Quiet) }
+    }
+    // Only the last two fields of the longer message are tried.
+    for length in [1, 200_000] {
+        let quiet = |notifies| Quiet { notifies, cents: 5, text: "a".repeat(length) };
+        assert!(is_same(quiet(true), quiet(true)));
+        assert!(!is_same(quiet(true), quiet(false)));
+        assert!(!is_same(Order::Place(quiet(true)), Order::Place(quiet(false))));
+    }
+    let skipped = || Tags { cents: 5, added: Vec::new() };
+    assert!(is_same(skipped(), Extended { added: Vec::<u8>::new(), cents: 5 }));
+    assert!(!is_same(skipped(), Extended { added: vec![0_u8], cents: 5 }));
+}
+
+#[test]
 fn order_options_and_widths_do_not_count() {
     types! { struct New { mail: Option<Option<String>>, karma: Option<i128>, role: Role } }
     for karma in [0, 300] {
@@ -125,7 +174,7 @@ fn a_digest_does_not_grow_with_its_message() {
 fn a_digest_never_changes() {
     let message = (tree(1), HashSet::from([-1_i8]), BTreeMap::from([(true, 2.5_f32)]), None::<u8>);
     let bytes = encode_with_digest(&message, check_decoding_of(&message), decode_without).unwrap();
-    assert_eq!(xxhash_rust::xxh3::xxh3_64(&bytes), 1_309_046_214_259_239_528);
+    assert_eq!(xxhash_rust::xxh3::xxh3_64(&bytes), 15_240_672_620_110_988_618);
     assert_eq!(decode_exactly(&bytes).ok(), Some(message));
 }
 
