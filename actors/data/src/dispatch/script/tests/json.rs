@@ -31,6 +31,22 @@ fn a_job_with_a_number_from_python_does_not_stop_a_schedule() {
     assert_reply(script, &[], ":5");
 }
 
+#[test]
+fn tables_are_encoded_up_to_a_thousand_levels() {
+    for (wrapped, open, close) in [("{a = t}", r#"{"a":"#, "}"), ("{t}", "[", "]")] {
+        let script =
+            format!("local t = 1 for _ = 1, ARGV[1] do t = {wrapped} end return cjson.encode(t)");
+        let text = format!("{}1{}", open.repeat(1_000), close.repeat(1_000));
+        assert_reply(&script, &["=1000"], &format!("${} {text}", text.len()));
+        let refusal = eval_with_retry(&script, &["=1001"]).unwrap();
+        assert!(refusal.contains("excessive nesting (1001)"), "{refusal}");
+        let round_trip = "return cjson.encode(cjson.decode(ARGV[1])) == ARGV[1]";
+        assert_reply(round_trip, &[&format!("={text}")], ":1");
+    }
+    let cycle = eval_with_retry("local t = {} t.own = t return cjson.encode(t)", &[]).unwrap();
+    assert!(cycle.contains("excessive nesting (1001)"), "{cycle}");
+}
+
 /// An empty array would come back as an object.
 fn document() -> impl Strategy<Value = Value> {
     let scalar = prop_oneof![

@@ -1,9 +1,9 @@
-//! `cjson.decode`: a recursive descent parser. Like Redis's, it accepts more than JSON: control
+//! `cjson.decode`: a parser without recursion. Like Redis's, it accepts more than JSON: control
 //! characters in strings, and all numbers of C's `strtod`, such as `NaN`, `+1` and `0x1f`.
 
 use super::settings::JsonSettings;
 use crate::dispatch::script::lua::budget::{Budget, VALUE_STEPS};
-use mlua::{Error, Lua, Value};
+use mlua::{Error, Lua, LuaString, Table, Value};
 
 pub(super) fn decode(
     lua: &Lua,
@@ -16,8 +16,7 @@ pub(super) fn decode(
         return Err(Error::runtime("JSON parser does not support UTF-16 or UTF-32"));
     }
     let mut reader = JsonReader { lua, text, at: 0, token_at: 0, settings, budget };
-    let first = reader.token()?;
-    let value = reader.value(first, 0)?;
+    let value = reader.value()?;
     match reader.token()? {
         Token::End => Ok(value),
         other => Err(reader.unexpected("the end", &other)),
@@ -57,6 +56,12 @@ impl Token {
     }
 }
 
+/// The place of the next value in an enclosing table.
+enum Place {
+    Index(usize),
+    Key(LuaString),
+}
+
 struct JsonReader<'a> {
     lua: &'a Lua,
     text: &'a [u8],
@@ -74,65 +79,87 @@ impl<'a> JsonReader<'a> {
         Error::runtime(format!("Expected {expected} but found {found} at character {position}"))
     }
 
-    /// Parses the value that starts with `first`. `depth` is the number of enclosing values.
-    fn value(&mut self, first: Token, depth: i32) -> mlua::Result<Value> {
-        self.budget.spend(VALUE_STEPS)?;
-        match first {
-            Token::Scalar(value) => Ok(value),
-            Token::ObjectBegin => self.object(depth + 1),
-            Token::ArrayBegin => self.array(depth + 1),
-            other => Err(self.unexpected("value", &other)),
+    fn value(&mut self) -> mlua::Result<Value> {
+        let mut open: Vec<(Table, Place)> = Vec::new();
+        let mut first = self.token()?;
+        loop {
+            self.budget.spend(VALUE_STEPS)?;
+            let mut value = match first {
+                Token::Scalar(value) => value,
+                Token::ArrayBegin => {
+                    let array = self.new_table(open.len())?;
+                    first = self.token()?;
+                    if !matches!(first, Token::ArrayEnd) {
+                        open.push((array, Place::Index(1)));
+                        continue;
+                    }
+                    Value::Table(array)
+                }
+                Token::ObjectBegin => {
+                    let object = self.new_table(open.len())?;
+                    let token = self.token()?;
+                    if !matches!(token, Token::ObjectEnd) {
+                        open.push((object, self.key(token)?));
+                        first = self.token()?;
+                        continue;
+                    }
+                    Value::Table(object)
+                }
+                other => return Err(self.unexpected("value", &other)),
+            };
+            loop {
+                let Some((table, place)) = open.pop() else { return Ok(value) };
+                if let Some(next) = self.store(&table, place, value)? {
+                    open.push((table, next));
+                    break;
+                }
+                value = Value::Table(table);
+            }
+            first = self.token()?;
         }
     }
 
-    fn check_depth(&self, depth: i32) -> mlua::Result<()> {
-        if depth > self.settings.decode_depth_max() || self.budget.is_stack_full() {
+    fn new_table(&self, enclosing_tables: usize) -> mlua::Result<Table> {
+        let depth = enclosing_tables as i32 + 1;
+        if depth > self.settings.decode_depth_max() {
             let at = self.at;
             let text = format!("Found too many nested data structures ({depth}) at character {at}");
             return Err(Error::runtime(text));
         }
-        Ok(())
+        self.lua.create_table()
     }
 
-    fn array(&mut self, depth: i32) -> mlua::Result<Value> {
-        self.check_depth(depth)?;
-        let array = self.lua.create_table()?;
-        for index in 1.. {
-            let first = self.token()?;
-            if index == 1 && matches!(first, Token::ArrayEnd) {
-                break;
-            }
-            array.raw_seti(index, self.value(first, depth)?)?;
-            match self.token()? {
-                Token::ArrayEnd => break,
-                Token::Comma => {}
-                other => return Err(self.unexpected("comma or array end", &other)),
-            }
+    /// Parses a key and its colon.
+    fn key(&mut self, first: Token) -> mlua::Result<Place> {
+        let Token::Scalar(Value::String(key)) = first else {
+            return Err(self.unexpected("object key string", &first));
+        };
+        match self.token()? {
+            Token::Colon => Ok(Place::Key(key)),
+            other => Err(self.unexpected("colon", &other)),
         }
-        Ok(Value::Table(array))
     }
 
-    fn object(&mut self, depth: i32) -> mlua::Result<Value> {
-        self.check_depth(depth)?;
-        let object = self.lua.create_table()?;
-        for index in 1_usize.. {
-            let key = match self.token()? {
-                Token::ObjectEnd if index == 1 => break,
-                Token::Scalar(Value::String(key)) => key,
-                other => return Err(self.unexpected("object key string", &other)),
-            };
-            let first = match self.token()? {
-                Token::Colon => self.token()?,
-                other => return Err(self.unexpected("colon", &other)),
-            };
-            object.raw_set(key, self.value(first, depth)?)?;
-            match self.token()? {
-                Token::ObjectEnd => break,
-                Token::Comma => {}
-                other => return Err(self.unexpected("comma or object end", &other)),
+    /// Stores a value, and parses up to the table's next one. `None` if the table ends.
+    fn store(&mut self, table: &Table, place: Place, value: Value) -> mlua::Result<Option<Place>> {
+        match place {
+            Place::Index(index) => {
+                table.raw_seti(index, value)?;
+                match self.token()? {
+                    Token::ArrayEnd => Ok(None),
+                    Token::Comma => Ok(Some(Place::Index(index + 1))),
+                    other => Err(self.unexpected("comma or array end", &other)),
+                }
+            }
+            Place::Key(key) => {
+                table.raw_set(key, value)?;
+                match self.token()? {
+                    Token::ObjectEnd => Ok(None),
+                    Token::Comma => self.token().and_then(|first| self.key(first)).map(Some),
+                    other => Err(self.unexpected("comma or object end", &other)),
+                }
             }
         }
-        Ok(Value::Table(object))
     }
 
     fn rest(&self) -> &'a [u8] {

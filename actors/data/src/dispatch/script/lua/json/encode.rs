@@ -5,15 +5,23 @@ use crate::dispatch::script::lua::{
     budget::{Budget, VALUE_STEPS},
     values::{count_keys, format_g, type_name},
 };
-use mlua::{Error, Table, Value};
+use mlua::{Error, Function, Lua, Table, Value};
 
 pub(super) fn encode(
+    lua: &Lua,
     value: &Value,
     settings: JsonSettings,
     budget: &Budget,
 ) -> mlua::Result<Vec<u8>> {
-    let mut writer = JsonWriter { out: Vec::new(), settings, budget };
-    writer.value(value, 0)?;
+    // No script can reach the interpreter's own globals.
+    let next = lua.globals().raw_get("next")?;
+    let mut writer = JsonWriter { out: Vec::new(), open: Vec::new(), next, settings, budget };
+    writer.value(value)?;
+    while let Some(innermost) = writer.open.pop() {
+        if let Some(value) = writer.advance(innermost)? {
+            writer.value(&value)?;
+        }
+    }
     Ok(writer.out)
 }
 
@@ -21,15 +29,25 @@ fn unsupported(kind: &str, reason: &str) -> Error {
     Error::runtime(format!("Cannot serialise {kind}: {reason}"))
 }
 
+/// A table that is partly written. Its `last` index is 0, or its `last` key nil, at the start.
+enum OpenTable {
+    Array { table: Table, last: i64, length: i64 },
+    Object { table: Table, last: Value },
+}
+
 struct JsonWriter<'a> {
     out: Vec<u8>,
+    /// The enclosing tables. Recursion would exceed the stack, or Lua's 200 nested C calls.
+    open: Vec<OpenTable>,
+    /// Lua's function `next`.
+    next: Function,
     settings: JsonSettings,
     budget: &'a Budget,
 }
 
 impl JsonWriter<'_> {
-    /// `depth` is the number of enclosing tables.
-    fn value(&mut self, value: &Value, depth: i32) -> mlua::Result<()> {
+    /// Writes a scalar, or opens a table.
+    fn value(&mut self, value: &Value) -> mlua::Result<()> {
         self.budget.spend(VALUE_STEPS)?;
         self.budget.fit(self.out.len())?;
         match value {
@@ -39,7 +57,7 @@ impl JsonWriter<'_> {
             Value::Integer(number) => return self.number(*number as f64),
             Value::Number(number) => return self.number(*number),
             Value::String(text) => return self.text(&text.as_bytes()),
-            Value::Table(table) => return self.table(table, depth + 1),
+            Value::Table(table) => return self.open_table(table.clone()),
             other => return Err(unsupported(type_name(other), "type not supported")),
         }
         Ok(())
@@ -89,41 +107,51 @@ impl JsonWriter<'_> {
         Ok((!is_sparse).then_some(largest))
     }
 
-    fn table(&mut self, table: &Table, depth: i32) -> mlua::Result<()> {
-        if depth > self.settings.encode_depth_max() || self.budget.is_stack_full() {
+    fn open_table(&mut self, table: Table) -> mlua::Result<()> {
+        let depth = self.open.len() as i32 + 1;
+        if depth > self.settings.encode_depth_max() {
             return Err(Error::runtime(format!("Cannot serialise, excessive nesting ({depth})")));
         }
-        match self.array_length(table)? {
-            Some(length) => self.array(table, length, depth),
-            None => self.object(table, depth),
-        }
-    }
-
-    fn array(&mut self, table: &Table, length: i64, depth: i32) -> mlua::Result<()> {
-        self.out.push(b'[');
-        for at in 1..=length {
-            if at > 1 {
-                self.out.push(b',');
-            }
-            self.value(&table.raw_get(at)?, depth)?;
-        }
-        self.out.push(b']');
+        let length = self.array_length(&table)?;
+        self.out.push(if length.is_some() { b'[' } else { b'{' });
+        self.open.push(match length {
+            Some(length) => OpenTable::Array { table, last: 0, length },
+            None => OpenTable::Object { table, last: Value::Nil },
+        });
         Ok(())
     }
 
-    fn object(&mut self, table: &Table, depth: i32) -> mlua::Result<()> {
-        self.out.push(b'{');
-        let mut is_first = true;
-        table.for_each(|key: Value, value: Value| {
-            if !std::mem::replace(&mut is_first, false) {
-                self.out.push(b',');
+    /// Writes the text before a table's next value, and returns that value. Closes the table if it has
+    /// no further value.
+    fn advance(&mut self, innermost: OpenTable) -> mlua::Result<Option<Value>> {
+        match innermost {
+            OpenTable::Array { last, length, .. } if last == length => {
+                self.out.push(b']');
+                Ok(None)
             }
-            self.key(&key)?;
-            self.out.push(b':');
-            self.value(&value, depth)
-        })?;
-        self.out.push(b'}');
-        Ok(())
+            OpenTable::Array { table, last, length } => {
+                if last > 0 {
+                    self.out.push(b',');
+                }
+                let value = table.raw_get(last + 1)?;
+                self.open.push(OpenTable::Array { table, last: last + 1, length });
+                Ok(Some(value))
+            }
+            OpenTable::Object { table, last } => {
+                let (key, value): (Value, Value) = self.next.call((&table, &last))?;
+                if key.is_nil() {
+                    self.out.push(b'}');
+                    return Ok(None);
+                }
+                if !last.is_nil() {
+                    self.out.push(b',');
+                }
+                self.key(&key)?;
+                self.out.push(b':');
+                self.open.push(OpenTable::Object { table, last: key });
+                Ok(Some(value))
+            }
+        }
     }
 
     fn key(&mut self, key: &Value) -> mlua::Result<()> {

@@ -27,7 +27,12 @@ pub(super) fn library(
     let cjson = Library::new(lua, budget)?;
     let own = Rc::clone(settings);
     cjson.add("encode", move |call| {
-        call.lua.create_string(encode::encode(only_argument(call)?, own.get(), call.budget)?)
+        call.lua.create_string(encode::encode(
+            call.lua,
+            only_argument(call)?,
+            own.get(),
+            call.budget,
+        )?)
     })?;
     let own = Rc::clone(settings);
     cjson.add("decode", move |call| {
