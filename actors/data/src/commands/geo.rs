@@ -256,27 +256,36 @@ fn search(exec: &mut Execution, args: &[Bytes], store: bool) -> CommandResult {
     let mut options = GeoOptions { store: into, ..GeoOptions::default() };
     let (mut center, mut area, mut unit_of_area) = (None, None, 1.0);
     let mut has_center = exec.exists(key)?;
+    let mut is_from_member = false;
     let mut rest = input;
     while let [word, after @ ..] = rest {
+        // A later center or area replaces one of the same kind.
         rest = match after {
-            [member, after @ ..] if args::is(word, "FROMMEMBER") && center.is_none() => {
+            [member, after @ ..]
+                if args::is(word, "FROMMEMBER") && (center.is_none() || is_from_member) =>
+            {
+                is_from_member = true;
                 let found = member_coordinates(exec, key, member)?;
                 has_center &= found.is_some();
                 center = Some(found.unwrap_or(Coordinates { longitude: 0.0, latitude: 0.0 }));
                 after
             }
             [longitude, latitude, after @ ..]
-                if args::is(word, "FROMLONLAT") && center.is_none() =>
+                if args::is(word, "FROMLONLAT") && !is_from_member =>
             {
                 center = Some(parse_coordinates(longitude, latitude)?);
                 after
             }
-            [radius, input, after @ ..] if args::is(word, "BYRADIUS") && area.is_none() => {
+            [radius, input, after @ ..]
+                if args::is(word, "BYRADIUS") && !matches!(area, Some(Area::Box(..))) =>
+            {
                 unit_of_area = unit(input)?;
                 area = Some(Area::Radius(size(radius, "radius")? * unit_of_area));
                 after
             }
-            [width, height, input, after @ ..] if args::is(word, "BYBOX") && area.is_none() => {
+            [width, height, input, after @ ..]
+                if args::is(word, "BYBOX") && !matches!(area, Some(Area::Radius(_))) =>
+            {
                 unit_of_area = unit(input)?;
                 let (width, height) = (size(width, "width")?, size(height, "height")?);
                 area = Some(Area::Box(width * unit_of_area, height * unit_of_area));

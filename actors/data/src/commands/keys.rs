@@ -241,11 +241,13 @@ fn memory(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let key = match args {
         [_, subcommand] if args::is(subcommand, "HELP") => return Ok(help(MEMORY_HELP)),
         [_, subcommand] if args::is(subcommand, "STATS") => return exec.ask_node(args, None),
-        [_, subcommand, key] if args::is(subcommand, "USAGE") => key,
-        [_, subcommand, key, word, count]
-            if args::is(subcommand, "USAGE") && args::is(word, "SAMPLES") =>
-        {
-            args::need_integer(count)?;
+        [_, subcommand, key, options @ ..] if args::is(subcommand, "USAGE") => {
+            for option in options.chunks(2) {
+                let [word, count] = option else { return Err(SYNTAX.into()) };
+                if !args::is(word, "SAMPLES") || args::need_integer(count)? < 0 {
+                    return Err(SYNTAX.into());
+                }
+            }
             key
         }
         _ => return Err(no_subcommand("memory", args)),

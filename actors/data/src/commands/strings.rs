@@ -272,9 +272,14 @@ fn getdel(_: &[Bytes], _: Context) -> Parsed {
 fn getex(args: &[Bytes], context: Context) -> Parsed {
     let expiry = match args.get(2..).unwrap_or_default() {
         [] => Expiry::Keep,
-        [persist] if args::is(persist, "PERSIST") => Expiry::Clear,
-        [option, number] => {
+        options if options.iter().all(|option| args::is(option, "PERSIST")) => Expiry::Clear,
+        [earlier @ .., option, number] => {
             let unit = ExpiryUnit::option(option).ok_or(args::SYNTAX)?;
+            let is_same_option =
+                |pair: &[Bytes]| matches!(pair, [word, _] if word.eq_ignore_ascii_case(option));
+            if !earlier.chunks(2).all(is_same_option) {
+                return Err(args::SYNTAX);
+            }
             expiry::parse_expiry("getex", unit, number, context.wall)?
         }
         _ => return Err(args::SYNTAX),

@@ -122,7 +122,9 @@ impl RangeOptions {
                 return Err(SYNTAX);
             }
         }
-        if options.limit.is_some() && options.by == RangeBy::Rank {
+        // With ranks, Redis takes a count of -1 for a missing `LIMIT`, and ignores its offset.
+        if options.by == RangeBy::Rank && options.limit.take().is_some_and(|(_, count)| count != -1)
+        {
             return Err("ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX".into());
         }
         if options.with_scores && options.by == RangeBy::Lex {

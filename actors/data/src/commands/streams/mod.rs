@@ -125,43 +125,68 @@ enum Threshold {
     Id(EntryId),
 }
 
-impl Trim {
-    /// Parses an option such as `MAXLEN ~ 1000 LIMIT 100`. `None` if `input` starts otherwise.
-    fn parse(input: &[Bytes]) -> Result<Option<(Trim, &[Bytes])>, Failure> {
-        let [how, rest @ ..] = input else { return Ok(None) };
-        let by_length = args::is(how, "MAXLEN");
-        if !by_length && !args::is(how, "MINID") {
+/// The options of `XADD` and `XTRIM` that describe a [`Trim`], in any order.
+#[derive(Default)]
+struct TrimOptions {
+    to: Option<Threshold>,
+    is_approximate: bool,
+    limit: Option<usize>,
+}
+
+impl TrimOptions {
+    /// Parses one option and returns the remaining arguments. `None` if the option is unknown.
+    fn take<'a>(&mut self, input: &'a [Bytes]) -> Result<Option<&'a [Bytes]>, Failure> {
+        let [option, rest @ ..] = input else { return Ok(None) };
+        if args::is(option, "LIMIT")
+            && let [limit, rest @ ..] = rest
+        {
+            let limit = usize::try_from(args::need_integer(limit)?);
+            self.limit = Some(limit.map_err(|_| "ERR The LIMIT argument must be >= 0.")?);
+            return Ok(Some(rest));
+        }
+        let by_length = args::is(option, "MAXLEN");
+        if !by_length && !args::is(option, "MINID") {
             return Ok(None);
         }
-        let (is_approximate, rest) = match rest {
-            [operator, rest @ ..] if *operator == "~" => (true, rest),
-            [operator, rest @ ..] if *operator == "=" => (false, rest),
-            rest => (false, rest),
+        if self.to.is_some() {
+            return Err(
+                "ERR syntax error, MAXLEN and MINID options at the same time are not compatible"
+                    .into(),
+            );
+        }
+        self.is_approximate = rest.first().is_some_and(|operator| *operator == "~");
+        let rest = match rest {
+            [operator, rest @ ..] if *operator == "~" || *operator == "=" => rest,
+            rest => rest,
         };
         let [threshold, rest @ ..] = rest else { return Err(SYNTAX) };
-        let to = if by_length {
+        self.to = Some(if by_length {
             let length = usize::try_from(args::need_integer(threshold)?);
             Threshold::Length(length.map_err(|_| "ERR The MAXLEN argument must be >= 0.")?)
         } else {
             Threshold::Id(id(threshold, 0)?)
-        };
-        let (max, rest) = match rest {
-            [word, limit, rest @ ..] if args::is(word, "LIMIT") => {
-                let limit = usize::try_from(args::need_integer(limit)?);
-                let limit = limit.map_err(|_| "ERR The LIMIT argument must be >= 0.")?;
-                if !is_approximate {
-                    return Err(
-                        "ERR syntax error, LIMIT cannot be used without the special ~ option"
-                            .into(),
-                    );
-                }
-                (if limit == 0 { usize::MAX } else { limit }, rest)
-            }
-            rest => (usize::MAX, rest),
-        };
-        Ok(Some((Trim { to, max }, rest)))
+        });
+        Ok(Some(rest))
     }
 
+    fn finish(self) -> Result<Option<Trim>, Failure> {
+        let max = self.limit.filter(|limit| *limit > 0);
+        if max.is_some() && self.to.is_none() {
+            return Err(
+                "ERR syntax error, LIMIT cannot be used without specifying a trimming strategy"
+                    .into(),
+            );
+        }
+        if self.limit.is_some() && !self.is_approximate {
+            return Err(
+                "ERR syntax error, LIMIT cannot be used without the special ~ option".into()
+            );
+        }
+        Ok(self.to.map(|to| Trim { to, max: max.unwrap_or(usize::MAX) }))
+    }
+}
+
+impl Trim {
     /// Trims the stream. Returns the number of deleted entries.
     fn apply(self, stream: &mut Stream) -> TreeResult<usize> {
         let excess = match self.to {
@@ -213,15 +238,12 @@ impl IdSpec {
 
 fn xadd(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
-    let (mut may_create, mut trim, mut rest) = (true, None, options);
+    let (mut may_create, mut trim, mut rest) = (true, TrimOptions::default(), options);
     while let [option, after @ ..] = rest {
         if args::is(option, "NOMKSTREAM") {
             may_create = false;
             rest = after;
-        } else if let Some((found, after)) = Trim::parse(rest)? {
-            if trim.replace(found).is_some() {
-                return Err("ERR syntax error, MAXLEN and MINID options at the same time are not compatible".into());
-            }
+        } else if let Some(after) = trim.take(rest)? {
             rest = after;
         } else {
             break;
@@ -229,6 +251,7 @@ fn xadd(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     }
     let [input, fields @ ..] = rest else { return Err(arity_error(args).into()) };
     let wanted = IdSpec::parse(input)?;
+    let trim = trim.finish()?;
     if fields.is_empty() || fields.len() % 2 != 0 {
         return Err(arity_error(args).into());
     }
@@ -269,13 +292,12 @@ fn xrange(exec: &mut Execution, args: &[Bytes], reverse: bool) -> CommandResult 
     let [_, key, from, to, options @ ..] = args else { return Err(arity_error(args).into()) };
     let (from, to) = if reverse { (to, from) } else { (from, to) };
     let (from, to) = (bound(from, false)?, bound(to, true)?);
-    let max = match options {
-        [] => usize::MAX,
-        [word, count] if args::is(word, "COUNT") => count_option(count)?,
-        _ => return Err(SYNTAX.into()),
-    };
+    let max = options.chunks(2).try_fold(usize::MAX, |_, option| match option {
+        [word, count] if args::is(word, "COUNT") => count_option(count),
+        _ => Err(SYNTAX),
+    })?;
     let Some(stream) = exec.read::<Stream>(key)? else { return Ok(Frame::Array(Vec::new())) };
-    if options.len() == 2 && max == 0 {
+    if max == 0 {
         return Ok(Frame::NilArray);
     }
     if from > to {
@@ -298,10 +320,12 @@ fn xdel(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 
 fn xtrim(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, options @ ..] = args else { return Err(arity_error(args).into()) };
-    let (trim, rest) = Trim::parse(options)?.ok_or(SYNTAX)?;
-    if !rest.is_empty() {
-        return Err(SYNTAX.into());
+    let mut trim = TrimOptions::default();
+    let mut rest = options;
+    while !rest.is_empty() {
+        rest = trim.take(rest)?.ok_or(SYNTAX)?;
     }
+    let trim = trim.finish()?.ok_or(SYNTAX)?;
     if exec.read::<Stream>(key)?.is_none() {
         return Ok(Frame::Int(0));
     }

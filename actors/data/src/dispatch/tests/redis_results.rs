@@ -196,3 +196,58 @@ fn entries_read_is_at_most_the_number_of_added_entries() {
     });
     assert_eq!(exact, excessive);
 }
+
+#[test]
+fn the_last_center_and_area_of_a_search_count() {
+    let search = |command| format!("GEOADD a 13.36 38.11 near 15.08 37.5 far; {command}");
+    let options = "FROMLONLAT 13.4 38.1 BYRADIUS 50 km ASC";
+    let twice = format!("GEOSEARCH a {options} {options}");
+    let cases = [
+        (twice.as_str(), "*1 $4 near"),
+        ("GEOSEARCH a FROMLONLAT 13 38 FROMLONLAT 15 37 BYRADIUS 500 km ASC", "*2 $3 far"),
+        ("GEOSEARCH a FROMMEMBER near FROMMEMBER far BYBOX 900 900 km BYBOX 1 1 m", "*1 $3 far"),
+        ("GEOSEARCHSTORE b a FROMMEMBER far BYRADIUS 1 m BYRADIUS 500 km", ":2"),
+        ("GEOSEARCH a FROMMEMBER far FROMLONLAT 13 38 BYRADIUS 1 m", "-ERR syntax error"),
+        ("GEOSEARCH a FROMLONLAT 13 38 FROMMEMBER far BYRADIUS 1 m", "-ERR syntax error"),
+        ("GEOSEARCH a FROMMEMBER far BYRADIUS 1 m BYBOX 1 1 m", "-ERR syntax error"),
+        ("GEOSEARCH a FROMMEMBER far BYBOX 1 1 m BYRADIUS 1 m", "-ERR syntax error"),
+    ];
+    for (command, expected) in cases {
+        check_replies(&[(&search(command), expected)]);
+    }
+}
+
+#[test]
+fn an_option_that_is_named_twice_counts_as_in_redis() {
+    check_replies(&[
+        ("SET a 5; GETEX a EX x EX 20; TTL a", ":20 "),
+        ("SET a 5 EX 9; GETEX a PERSIST PERSIST; TTL a", ":-1 "),
+        ("SET a 5; GETEX a EX 20 EX 0", "-ERR invalid expire time in 'getex' command"),
+        ("SET a 5; GETEX a EX 20 PX 20", "-ERR syntax error"),
+        ("SET a 5; GETEX a EX 20 PERSIST", "-ERR syntax error"),
+        ("SET a 5; GETEX a PERSIST EX 20", "-ERR syntax error"),
+        ("MEMORY USAGE a SAMPLES 1 SAMPLES 0", "_"),
+        ("MEMORY USAGE a SAMPLES -1 SAMPLES 1", "-ERR syntax error"),
+        ("ZADD a 1 x 2 y; ZRANGE a 0 1 LIMIT 1 1 LIMIT 1 -1", "*2 $1 x"),
+        ("ZADD a 1 x 2 y; ZRANGE a 0 1 LIMIT 0 -1 LIMIT 1 1", "-ERR syntax error, LIMIT is only"),
+    ]);
+}
+
+#[test]
+fn a_stream_option_that_is_named_twice_counts_as_in_redis() {
+    let cases = [
+        ("XRANGE a - + COUNT 1 COUNT 2", "*2 *2 $3 1-0"),
+        ("XREVRANGE a + - COUNT 0 COUNT 1", "*1 *2 $3 3-0"),
+        ("XRANGE a - + COUNT 1 COUNT 0", "*-1"),
+        ("XTRIM a MAXLEN 1 MAXLEN 2", "-ERR syntax error, MAXLEN and MINID options"),
+        ("XTRIM a MAXLEN ~ 9 LIMIT 1 LIMIT 2", ":0"),
+        ("XTRIM a LIMIT 1 MAXLEN ~ 9 LIMIT 2", ":0"),
+        ("XTRIM a LIMIT 1 MAXLEN 1", "-ERR syntax error, LIMIT cannot be used without the special"),
+        ("XTRIM a LIMIT 1 LIMIT 1", "-ERR syntax error, LIMIT cannot be used without specifying"),
+        ("XADD a MAXLEN ~ 9 LIMIT 1 NOMKSTREAM LIMIT 2 NOMKSTREAM 4 f v", "$3 4-0"),
+    ];
+    for (command, expected) in cases {
+        let commands = format!("XADD a 1 f v; XADD a 2 f v; XADD a 3 f v; {command}");
+        check_replies(&[(&commands, expected)]);
+    }
+}
