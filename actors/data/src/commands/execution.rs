@@ -393,6 +393,12 @@ impl Execution {
         self.bytes > 0
     }
 
+    /// The memory limit for the elements of large collections, in bytes, if there is one.
+    #[must_use]
+    pub fn element_memory_max(&self) -> Option<usize> {
+        Some(self.pages.as_ref()?.memory()?.limit()).filter(|limit| *limit < usize::MAX)
+    }
+
     /// Estimated memory of all keys, in bytes.
     pub(crate) fn key_memory(&self) -> usize {
         self.key_memory

@@ -51,17 +51,26 @@ impl PageSource for BTreeMap<(Key, PageName), Arc<TreeNode>> {
 /// The bytes that an execution may still use for the elements that it reads from trees, and for the
 /// nodes that it creates.
 #[derive(Debug)]
-pub struct MemoryBudget(Cell<Option<usize>>);
+pub struct MemoryBudget {
+    left: Cell<Option<usize>>,
+    limit: usize,
+}
 
 impl MemoryBudget {
     #[must_use]
     pub fn new(bytes: usize) -> MemoryBudget {
-        MemoryBudget(Cell::new(Some(bytes)))
+        MemoryBudget { left: Cell::new(Some(bytes)), limit: bytes }
+    }
+
+    /// The bytes at the start.
+    #[must_use]
+    pub fn limit(&self) -> usize {
+        self.limit
     }
 
     #[must_use]
     pub fn is_exceeded(&self) -> bool {
-        self.0.get().is_none()
+        self.left.get().is_none()
     }
 }
 
@@ -163,7 +172,7 @@ impl Pager {
     }
 
     fn budget(&self) -> Option<&Cell<Option<usize>>> {
-        Some(&self.source.as_ref()?.memory()?.0)
+        Some(&self.source.as_ref()?.memory()?.left)
     }
 
     /// Deducts memory from the source's budget.

@@ -37,8 +37,9 @@ use std::{
 
 /// The Redis version that scripts see.
 const VERSION: (&str, i64) = ("7.2.0", 0x0007_0200);
-/// The memory limit of a script on a dedicated thread.
-const MEMORY_BYTES: usize = 64 * 1024 * 1024;
+/// The lowest memory limit of a script on a dedicated thread. The limit for the elements of large
+/// collections raises it, so that a script can hold the reply of a command.
+const MEMORY_BYTES_MIN: usize = 64 * 1024 * 1024;
 /// The memory limit of a script on a shared thread. It bounds the length of strings, and thereby
 /// the time that one Lua instruction can take.
 const INLINE_MEMORY_BYTES: usize = 4 * 1024 * 1024;
@@ -198,7 +199,7 @@ impl Interpreter {
     ) -> Result<T, Stop> {
         let is_throttled = self.throttle.is_active(Instant::now());
         let (steps, memory) = if exec.is_offloaded() {
-            (exec.steps(), MEMORY_BYTES)
+            (exec.steps(), exec.element_memory_max().unwrap_or(0).max(MEMORY_BYTES_MIN))
         } else if is_throttled {
             (exec.steps().min(THROTTLED.0), THROTTLED.1)
         } else {
@@ -233,7 +234,7 @@ impl Interpreter {
         let (what, bytes) = match halt {
             Halt::Work | Halt::Command => return Err(Stop::Standalone),
             _ if !exec.is_offloaded() => return Err(Stop::Standalone),
-            Halt::Memory => ("memory", MEMORY_BYTES),
+            Halt::Memory => ("memory", memory),
             Halt::KeyMemory => ("memory for its keys", KEY_MEMORY_MAX),
             Halt::Output => ("memory for its writes and its reply", OUTPUT_BYTES_MAX),
         };

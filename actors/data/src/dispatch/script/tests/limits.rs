@@ -5,9 +5,14 @@ use crate::{
     commands::execution::{Execution, STEPS_OFFLOADED, Stop},
     exec_arguments,
     operation::Context,
-    value::Key,
+    types::tree::{MemoryBudget, PageSource},
+    value::{
+        Key,
+        page::{PageName, TreeNode},
+    },
 };
 use bytes::Bytes;
+use std::{rc::Rc, sync::Arc};
 
 /// Scripts that would each take minutes or gigabytes without a limit.
 const HOSTILE: &[&str] = &[
@@ -102,6 +107,38 @@ fn a_script_that_needs_too_much_memory_has_no_effect() {
     ] {
         needs_too_much_memory(execution().with_steps(STEPS_OFFLOADED), &script);
     }
+}
+
+#[test]
+fn lua_values_have_the_memory_limit_of_a_command() {
+    #[derive(Debug)]
+    struct Limited(MemoryBudget);
+
+    impl PageSource for Limited {
+        fn page(&self, _: &Key, _: PageName) -> Option<Arc<TreeNode>> {
+            None
+        }
+
+        fn memory(&self) -> Option<&MemoryBudget> {
+            Some(&self.0)
+        }
+    }
+
+    let fill = |limit_mib: usize, megabytes: usize| {
+        let source = Rc::new(Limited(MemoryBudget::new(limit_mib << 20)));
+        let mut exec = execution().with_steps(STEPS_OFFLOADED).with_pages(source);
+        let script = "local s, t = ('x'):rep(1e6), {} for i = 1, ARGV[1] do t[i] = s .. i end
+            return #t";
+        eval_in(&mut exec, script, &[&format!("={megabytes}")])
+    };
+    let refusal = |mib| {
+        Err(format!("ERR the script needs more than {mib} MiB of memory, so it had no effect")
+            .into())
+    };
+    assert_eq!(fill(96, 70).as_deref(), Ok(":70"));
+    assert_eq!(fill(96, 110), refusal(96));
+    assert_eq!(fill(32, 50).as_deref(), Ok(":50"));
+    assert_eq!(fill(32, 70), refusal(64));
 }
 
 #[test]
