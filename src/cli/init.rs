@@ -191,7 +191,10 @@ fn for_new_cluster(text: &str) -> String {
 /// Builds the text of a `cluster.toml` with one node on each of these hosts.
 fn config_for_hosts(nodes: &[Host]) -> io::Result<String> {
     let (head, _) = BUILT_IN.split_once("\n[[node]]").unwrap_or((BUILT_IN, ""));
-    let mut text = for_new_cluster(head);
+    let (_, head) = head.split_once('\n').unwrap_or_default();
+    let title =
+        format!("# A cluster of {}. Every host needs this file.", plural(nodes.len(), "node"));
+    let mut text = format!("{title}\n{}", for_new_cluster(head));
     for name in ["secret", "password"] {
         let line = format!("{name} = \"{}\"", random()?);
         text = text.replacen(&format!("# {name} = \"\""), &line, 1);

@@ -30,6 +30,14 @@ fn init_warns_that_two_hosts_get_one_replica() {
 }
 
 #[test]
+fn the_file_for_hosts_names_its_own_number_of_nodes() {
+    let dir = tempfile::tempdir().unwrap();
+    assert_eq!(run_in(dir.path(), &["init", "--nodes", "10.0.0.1,10.0.0.2,10.0.0.3"]).0, 0);
+    let text = std::fs::read_to_string(dir.path().join("cluster.toml")).unwrap();
+    assert!(text.starts_with("# A cluster of 3 nodes.") && !text.contains("five"), "{text}");
+}
+
+#[test]
 fn errors_advise_only_what_exists() {
     let node = LocalNodes::single("");
     let text = node.connect("1").ask("ACL LOAD");
