@@ -54,6 +54,15 @@ pub(super) async fn restore(
             continue;
         }
         let dir = paths.node_dir(id);
+        if is_empty(&dir) {
+            return Err(Failure::new(format!(
+                "{} is empty, but an offline restore must create the directory of node {id}: \
+                 remove it. If it is a mount point, mount the volume at {} instead, or restore \
+                 into the running cluster",
+                dir.display(),
+                paths.data_dir.display()
+            )));
+        }
         if dir.exists() {
             return Err(Failure::new(format!(
                 "node {id} has data in {}: only nodes that have never run can be restored offline",
@@ -83,6 +92,13 @@ pub(super) async fn restore(
     }
     counts.conclude(begun)?;
     Ok(out::line(format!("start all nodes with: {}", paths.command("up")))?)
+}
+
+/// The root of a new file system counts as empty.
+fn is_empty(dir: &Path) -> bool {
+    fs::read_dir(dir).is_ok_and(|mut entries| {
+        entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found"))
+    })
 }
 
 fn fill(

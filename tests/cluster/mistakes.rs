@@ -107,3 +107,19 @@ fn no_client_publishes_a_sentinel_event() {
     user.ok("PUBLISH +4930123 x");
     assert_eq!(listener.receive().unwrap()[2], b"+4930123");
 }
+
+#[test]
+fn an_offline_restore_tells_an_empty_directory_from_one_with_data() {
+    let nodes = started(&["1"], "replicas = 1");
+    nodes.run("backup all.rdb").unwrap();
+    let new = LocalNodes::configure(&[1], "replicas = 1");
+    let restore = format!("restore {} --offline", nodes.path("all.rdb").display());
+    for dir in ["data/1", "data/1/lost+found"] {
+        fs::create_dir_all(new.path(dir)).unwrap();
+        let text = new.run(&restore).unwrap_err();
+        assert!(text.contains("is empty") && text.contains("remove it"), "{text}");
+    }
+    fs::remove_dir_all(new.path("data/1")).unwrap();
+    new.run(&restore).unwrap();
+    assert!(new.run(&restore).unwrap_err().contains("has data"));
+}
