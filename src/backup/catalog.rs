@@ -7,7 +7,7 @@ use super::{
 use crate::{
     catalog::{Catalog, CatalogBackup, decode, encode, libraries::split_header},
     client::Reply,
-    common::out,
+    common::{out, plural::plural},
     config::Cluster,
     local::failure::Failure,
 };
@@ -116,8 +116,16 @@ pub(crate) async fn restore_settings(
     let mut clients = ReplicaClients::new(cluster);
     let Catalog { users, settings, .. } = backup.catalog;
     if users.is_none() && settings.is_empty() {
+        if replace_settings {
+            out::note("the backup has no users or settings, so the cluster keeps its own");
+        }
         return Ok(());
     }
+    let of_users = match users {
+        Some(_) => "the cluster now has the backup's users",
+        None => "the backup has no users, so the cluster keeps its own",
+    };
+    let of_settings = plural(settings.len(), "setting");
     let payload = encode(&Catalog { users, settings, ..Catalog::default() });
     let mut command = vec![&b"DYNAMO"[..], b"CATALOG", b"RESTORE", &payload];
     command.extend(replace_settings.then_some(&b"REPLACE"[..]));
@@ -126,7 +134,7 @@ pub(crate) async fn restore_settings(
             "the cluster keeps its own users and settings: add --settings to restore the backup's",
         ),
         Reply::Error(text) => counts.leave_out("the catalog of users and settings", &text),
-        _ => out::note("the cluster now has the backup's users and settings"),
+        _ => out::note(format!("{of_users}; {of_settings} restored, and other settings stay")),
     }
     Ok(())
 }

@@ -77,7 +77,10 @@ pub(super) struct RestoreArguments {
     /// Restore only the keys that the cluster lacks. Keys that were deleted since come back.
     #[arg(long, conflicts_with_all = ["replace", "settings", "offline"])]
     missing: bool,
-    /// Replace the cluster's users and settings. Without --replace, a cluster with keys gets no keys.
+    /// Restore users and settings into a cluster that has its own.
+    ///
+    /// If the file has users, they replace all users of the cluster. Settings in the file overwrite
+    /// the cluster's; other settings stay. Without --replace, a cluster with keys gets no keys.
     #[arg(long, conflicts_with = "offline")]
     settings: bool,
     /// Write the data directories of nodes that have never run. Much faster.

@@ -123,3 +123,25 @@ fn an_offline_restore_tells_an_empty_directory_from_one_with_data() {
     new.run(&restore).unwrap();
     assert!(new.run(&restore).unwrap_err().contains("has data"));
 }
+
+#[test]
+fn a_restore_of_settings_says_which_users_and_settings_stay() {
+    let nodes = started(&["1"], "replicas = 1");
+    let mut admin = nodes.client("1");
+    admin.ok("CONFIG SET slowlog-max-len 7");
+    nodes.run("backup settings.rdb").unwrap();
+    admin.ok("ACL SETUSER early on");
+    nodes.run("backup users.rdb").unwrap();
+    admin.ok("ACL SETUSER late on");
+    admin.ok("CONFIG SET timeout 777");
+    for (file, report, users) in [
+        ("settings.rdb", "the backup has no users", "default early late"),
+        ("users.rdb", "now has the backup's users;", "default early"),
+    ] {
+        let (code, text) = nodes.output(&format!("restore {file} --settings"));
+        assert!(code == 0 && text.contains(report), "{text}");
+        assert!(text.contains("1 setting restored, and other settings stay"), "{text}");
+        assert_eq!(admin.ask("ACL USERS"), users);
+        assert_eq!(admin.ask("CONFIG GET timeout"), "timeout 777");
+    }
+}
