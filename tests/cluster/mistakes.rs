@@ -145,3 +145,18 @@ fn a_restore_of_settings_says_which_users_and_settings_stay() {
         assert_eq!(admin.ask("CONFIG GET timeout"), "timeout 777");
     }
 }
+
+#[test]
+fn a_dry_run_denies_the_commands_that_need_all_permissions() {
+    let nodes = started(&["1"], "replicas = 1");
+    let (mut admin, mut user) = (nodes.client("1"), nodes.client("1"));
+    admin.ok("ACL SETUSER operator on >secret ~* +@all");
+    user.ok("AUTH operator secret");
+    for command in ["DYNAMO CATALOG DUMP", "DYNAMO DELGROUP a:", "DYNAMO SNAPSHOT x", "SYNC"] {
+        assert!(user.ask(command).starts_with("-NOPERM"), "{command}");
+        let reply = admin.ask(&format!("ACL DRYRUN operator {command}"));
+        assert!(reply.contains("all permissions"), "{command}: {reply}");
+        assert_eq!(admin.ask(&format!("ACL DRYRUN default {command}")), "+OK");
+    }
+    assert_eq!(admin.ask("ACL DRYRUN operator DYNAMO ROOT k 0"), "+OK");
+}

@@ -174,9 +174,23 @@ fn dry_run(call: &mut Call<'_>) -> Result<Action, Failure> {
         return reply(Frame::Ok);
     }
     reply(match user.check(&touched) {
+        Ok(()) if !user.is_unrestricted() && needs_all_permissions(spec, raw) => Frame::text(
+            format!("Only a user with all permissions may run this '{}' command", spec.name),
+        ),
         Ok(()) => Frame::Ok,
         Err(denial) => Frame::text(denial.text(&args::text(name), &touched.name, true)),
     })
+}
+
+/// Whether a call's handler refuses every restricted user, whatever that user's rules allow.
+fn needs_all_permissions(spec: &Spec, args: &[bytes::Bytes]) -> bool {
+    match (spec.name, args) {
+        ("sync" | "dynamo|catalog" | "dynamo|delgroup" | "dynamo|snapshot", _) => true,
+        ("dynamo|root" | "dynamo|pages", [_, _, name, database, ..]) => {
+            super::key_groups::names_whole_group(name, database)
+        }
+        _ => false,
+    }
 }
 
 fn generate_password(call: &mut Call<'_>) -> Result<Action, Failure> {

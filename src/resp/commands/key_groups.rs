@@ -24,9 +24,14 @@ pub(super) fn delete_group(call: &mut Call<'_>) -> Result<Action, Failure> {
     })))
 }
 
+/// Whether the arguments are `<register> GROUP`.
+pub(super) fn names_whole_group(name: &Bytes, database: &Bytes) -> bool {
+    args::is(database, "GROUP") && is_group(name)
+}
+
 /// The stored key of `<key> <database>`, or of `<register> GROUP`.
 pub(super) fn stored_key(call: &Call<'_>, name: &Bytes, database: &Bytes) -> Result<Key, Failure> {
-    if args::is(database, "GROUP") && is_group(name) {
+    if names_whole_group(name, database) {
         if !call.session.user.is_unrestricted() {
             return Err("NOPERM only a user with all permissions may read a whole key group".into());
         }
