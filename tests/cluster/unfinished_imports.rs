@@ -107,6 +107,23 @@ fn distant_expiries_stay_in_a_backup_without_a_checkpoint() {
     assert_eq!(node.connect("1").ask("PEXPIRETIME expired"), format!(":{}", KEY_DEFERRAL + 1));
 }
 
+#[test]
+fn only_a_checkpoint_blocks_a_plain_import() {
+    let node = LocalNodes::single("");
+    let mut client = node.connect("1");
+    client.ok("SET key a");
+    node.run("backup all.rdb").unwrap();
+    for write in ["SET dynamo:import mine", "SET dynamo:import {}", "RPUSH dynamo:import a"] {
+        client.ok(write);
+        node.run("import all.rdb --replace").unwrap();
+        client.ok("DEL dynamo:import");
+    }
+    for phase in ["following", "of-a-newer-version"] {
+        client.ok(&checkpoint(phase, 77));
+        assert!(node.run("import all.rdb --replace").unwrap_err().contains("in progress"));
+    }
+}
+
 fn check_finished_after_confirmation(phase: &str, address: &str) {
     let node = importing(phase);
     let before = node.connect("1").ask("GET dynamo:import");

@@ -41,3 +41,12 @@ pub(super) struct Checkpoint {
     pub(super) parts: Option<usize>,
     pub(super) horizon: Horizon,
 }
+
+impl Checkpoint {
+    /// Tells a checkpoint, also one with unknown fields, from an application's value in its key.
+    pub(super) fn is_of_any_version(value: &[u8]) -> bool {
+        serde_json::from_slice::<serde_json::Value>(value).is_ok_and(|value| {
+            ["owner", "sequence", "phase"].iter().all(|field| value.get(field).is_some())
+        })
+    }
+}

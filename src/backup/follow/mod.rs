@@ -80,9 +80,10 @@ fn say(text: &str) -> io::Result<()> {
 /// own requests report a cluster that does not answer.
 pub(crate) async fn check_not_in_progress(cluster: &Cluster) -> Result<(), Failure> {
     if let Ok(mut client) = Servers::Cluster(cluster).connect(0).await
-        && let Ok(Reply::Integer(1)) =
-            call_until_admitted(&mut client, &[b"EXISTS", CHECKPOINT_KEY], reply_timeout(cluster))
+        && let Ok(Reply::Bulk(Some(value))) =
+            call_until_admitted(&mut client, &[b"GET", CHECKPOINT_KEY], reply_timeout(cluster))
                 .await
+        && Checkpoint::is_of_any_version(&value)
     {
         return Err(Failure::new(format!(
             "a live import is in progress: --follow continues it. {START_AGAIN}"
