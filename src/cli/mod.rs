@@ -159,7 +159,8 @@ enum Command {
     /// Shut down the nodes on this host, and the `dynamo up` that runs them.
     ///
     /// Sends SIGTERM to the nodes that run in the data directory, and waits until they have exited.
-    /// They finish their commands and sync their stores first.
+    /// They finish their commands and sync their stores first. An error in the configuration file
+    /// is only a warning if the nodes were started with that file.
     Stop(stop::StopArguments),
     /// Restart the nodes on this host one by one, each when all others are in sync.
     ///
@@ -350,7 +351,12 @@ fn run(program: Joining) -> Result<(), Failure> {
         Command::Manual(arguments) => manual::run(&arguments),
         Command::Status(arguments) if arguments.check => status::check(&paths, &arguments),
         command => {
-            let mut cluster = paths.cluster()?;
+            let mut cluster = match (paths.cluster(), &command) {
+                (Err(invalid), Command::Stop(arguments)) => {
+                    return in_runtime(stop::run_without_config(&paths, arguments, invalid.into()));
+                }
+                (cluster, _) => cluster?,
+            };
             let tolerates_some = command.needs_one_node() || command.ignores_foreign_nodes();
             if tolerates_some || command.needs_all_nodes() {
                 let current = async {

@@ -34,6 +34,8 @@ use tokio::time::{Instant, sleep};
 
 /// How long a process may take to sync its store, after its program has stopped.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
+/// The [`Cluster::stop_time`] of the longest `stop_timeout` that a file can have.
+const STOP_TIME_MAX: Duration = Duration::from_secs(3610);
 /// A longer wait is announced.
 const NOTICE_DELAY: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -106,13 +108,13 @@ impl PidHolder {
         Ok(())
     }
 
-    async fn exited(&self, cluster: &Cluster) -> Result<(), Failure> {
-        let limit = cluster.stop_time() + SYNC_TIMEOUT;
+    async fn exited(&self, stop_time: Duration) -> Result<(), Failure> {
+        let limit = stop_time + SYNC_TIMEOUT;
         let began = Instant::now();
         let mut is_announced = false;
         while !gone(self.pid) {
             if began.elapsed() > NOTICE_DELAY && !std::mem::replace(&mut is_announced, true) {
-                let seconds = cluster.stop_time().as_secs();
+                let seconds = stop_time.as_secs();
                 out::note(format!("waiting: {self} finishes its work, for up to {seconds} s"));
             }
             if began.elapsed() > limit {
@@ -159,31 +161,8 @@ pub(super) async fn run(
         up.iter().chain(&nodes).try_for_each(|process| check_config(paths, process))?;
     }
 
-    let log_length = |id: &NodeId| fs::metadata(paths.log(*id)).map_or(0, |file| file.len());
-    let logs = Vec::from_iter(ids.iter().map(|id| (*id, log_length(id))));
-    if let Some(up) = &up {
-        up.terminate()?;
-        up.exited(cluster).await?;
-    }
-    nodes.iter().try_for_each(PidHolder::terminate)?;
-    for node in &nodes {
-        node.exited(cluster).await?;
-    }
-    // A closed output pipe must not change the exit code.
-    for process in nodes.iter().chain(&up) {
-        let _ = out::line(format!("{process} stopped"));
-    }
-    for (id, start) in logs {
-        if let Some(line) = report_of_lost_tells(&paths.log(id), start) {
-            out::note(line);
-        }
-    }
-    if let Some(process) = embedded.first() {
-        return Err(Failure::new(format!(
-            "{process} got no signal, because that process is not `dynamo node`: if it is a program \
-             that has joined the cluster, stop that program"
-        )));
-    }
+    shut_down(paths, up.as_ref(), &nodes, &ids, cluster.stop_time()).await?;
+    check_not_embedded(&embedded)?;
     let has_stopped_any = up.is_some() || !nodes.is_empty();
     let polled = status::all(cluster, paths).await?;
     let asked = polled.iter().filter(|node| ids.contains(&NodeId(node.id)));
@@ -209,6 +188,76 @@ pub(super) async fn run(
         return Ok(());
     }
     Err(Failure::new(elsewhere))
+}
+
+/// Stops the processes that were started with the configuration file, although it is now invalid.
+/// Fails with `invalid` if there are none.
+pub(super) async fn run_without_config(
+    paths: &ClusterPaths,
+    arguments: &StopArguments,
+    invalid: Failure,
+) -> Result<(), Failure> {
+    let Ok(file) = paths.config.canonicalize() else { return Err(invalid) };
+    let is_all = arguments.ids.is_empty();
+    let dirs = fs::read_dir(&paths.data_dir).into_iter().flatten().flatten();
+    let ids = dirs.filter_map(|dir| dir.file_name().to_str()?.parse().ok().map(NodeId));
+    let mut ids: Vec<_> = ids.filter(|id| is_all || arguments.ids.contains(id)).collect();
+    ids.sort_unstable();
+    let holders = ids.iter().filter_map(|id| PidHolder::find(paths, Some(*id)));
+    let (nodes, embedded): (Vec<_>, Vec<_>) = holders.partition(PidHolder::is_subcommand);
+    let up = PidHolder::find(paths, None).filter(|up| is_all && up.is_subcommand());
+    let has_file = |process: &PidHolder| process.config().as_ref() == Some(&file);
+    // Without the file's list of nodes, an id that has no process may be mistyped.
+    let has_process = |id: &NodeId| nodes.iter().any(|process| process.node == Some(*id));
+    if (up.is_none() && nodes.is_empty())
+        || !up.iter().chain(&nodes).all(has_file)
+        || !arguments.ids.iter().all(has_process)
+    {
+        return Err(invalid);
+    }
+    out::note(format!("warning: correct the configuration before the next start: {invalid}"));
+    shut_down(paths, up.as_ref(), &nodes, &ids, STOP_TIME_MAX).await?;
+    check_not_embedded(&embedded)
+}
+
+/// Ends the processes, and reports them and the lost tells in the logs of the nodes `ids`.
+async fn shut_down(
+    paths: &ClusterPaths,
+    up: Option<&PidHolder>,
+    nodes: &[PidHolder],
+    ids: &[NodeId],
+    stop_time: Duration,
+) -> Result<(), Failure> {
+    let log_length = |id: &NodeId| fs::metadata(paths.log(*id)).map_or(0, |file| file.len());
+    let logs = Vec::from_iter(ids.iter().map(|id| (*id, log_length(id))));
+    if let Some(up) = up {
+        up.terminate()?;
+        up.exited(stop_time).await?;
+    }
+    nodes.iter().try_for_each(PidHolder::terminate)?;
+    for node in nodes {
+        node.exited(stop_time).await?;
+    }
+    // A closed output pipe must not change the exit code.
+    for process in nodes.iter().chain(up) {
+        let _ = out::line(format!("{process} stopped"));
+    }
+    for (id, start) in logs {
+        if let Some(line) = report_of_lost_tells(&paths.log(id), start) {
+            out::note(line);
+        }
+    }
+    Ok(())
+}
+
+fn check_not_embedded(embedded: &[PidHolder]) -> Result<(), Failure> {
+    if let Some(process) = embedded.first() {
+        return Err(Failure::new(format!(
+            "{process} got no signal, because that process is not `dynamo node`: if it is a program \
+             that has joined the cluster, stop that program"
+        )));
+    }
+    Ok(())
 }
 
 /// Searches a log from the position `start`. Only a node's parent process sees its exit code.

@@ -160,3 +160,18 @@ fn a_dry_run_denies_the_commands_that_need_all_permissions() {
     }
     assert_eq!(admin.ask("ACL DRYRUN operator DYNAMO ROOT k 0"), "+OK");
 }
+
+#[test]
+fn an_invalid_file_stops_only_the_nodes_that_were_started_with_it() {
+    let mut nodes = started(&["1"], "replicas = 1");
+    nodes.edit(|text| format!("dedline = 2\n{text}"));
+    fs::copy(nodes.path("cluster.toml"), nodes.path("other.toml")).unwrap();
+    for line in ["stop --config other.toml", "stop --config missing.toml", "stop 1 2"] {
+        assert_eq!(nodes.output(line).0, 2, "{line}");
+        assert!(nodes.is_running("1"), "{line}");
+    }
+    let (code, text) = nodes.output("stop");
+    assert!(code == 0 && text.contains("dedline") && text.contains("stopped"), "{text}");
+    assert_eq!(nodes.exit_code("1"), Some(0));
+    assert_eq!(nodes.output("stop").0, 2);
+}
