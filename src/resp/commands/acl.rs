@@ -9,7 +9,8 @@ use super::{
 };
 use crate::{execute::acl, state::Shared};
 use simpledynamo_config::users::{MergeTime, User, UserRules, Users};
-use simpledynamo_data::acl::{Categories, Selector};
+use simpledynamo_data::acl::{Categories, Selector, needs_upgrade};
+use simpledynamo_protocol::message::DataFormat;
 use std::{io::ErrorKind, rc::Rc, sync::Arc, time::Duration};
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -83,12 +84,30 @@ fn edit_users(
 
 fn set(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, name, rules @ ..] = call.args else { return Err(call.wrong_arguments()) };
+    // Release 0.7.0 has both this format and the rules.
+    if !call.shared.node.peers.all_read_now(DataFormat::Seniority)
+        && let Some(command) = rules.iter().find_map(|rule| newer_command(rule))
+    {
+        return Err(format!(
+            "ERR a rule cannot name '{command}' until every node has reported a version that supports it: start or upgrade all nodes"
+        )
+        .into());
+    }
     let (name, rules) = (name.to_vec(), owned(rules));
     // A user that has disabled itself keeps this connection, so that it can undo the mistake.
     Ok(edit_users(call, true, move |users| {
         users.set(&name, &rules).map_err(|reason| format!("ERR {reason}"))?;
         Ok(Frame::Ok)
     }))
+}
+
+/// Returns the first command in a rule or selector that an older node would not know.
+fn newer_command(rule: &[u8]) -> Option<String> {
+    let rule = String::from_utf8_lossy(rule).to_lowercase();
+    let is_selector = rule.starts_with('(');
+    let words = rule.split(|it: char| is_selector && it.is_ascii_whitespace());
+    let mut commands = words.filter_map(|it| it.trim_matches(['(', ')']).strip_prefix(['+', '-']));
+    commands.find(|command| needs_upgrade(command)).map(str::to_owned)
 }
 
 fn delete(call: &mut Call<'_>) -> Result<Action, Failure> {

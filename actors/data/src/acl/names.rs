@@ -67,6 +67,10 @@ const CONTAINERS: &[(&str, &str)] = &[
     ("xinfo", "consumers groups help stream"),
 ];
 
+/// The subcommands of `DYNAMO` that release 0.6.0 does not know in a rule.
+const NEWER_DYNAMO: &str = "atomic catalog delete delgroup dump exists load messages multi pages publish resume retry root \
+     rows snapshot";
+
 static ALL: LazyLock<BTreeSet<&str>> = LazyLock::new(|| {
     let containers = CONTAINERS.iter().map(|(name, _)| *name);
     PLAIN.split_ascii_whitespace().chain(containers).collect()
@@ -85,6 +89,14 @@ pub fn is_known(name: &str) -> bool {
         None => ALL.contains(name),
         Some((command, subcommand)) => {
             subcommands(command).is_some_and(|mut known| known.any(|known| known == subcommand))
+                || needs_upgrade(name)
         }
     }
+}
+
+/// Whether a node of release 0.6.0 would disable a user whose rules have this lowercase name.
+#[must_use]
+pub fn needs_upgrade(name: &str) -> bool {
+    name.strip_prefix("dynamo|")
+        .is_some_and(|subcommand| NEWER_DYNAMO.split_ascii_whitespace().any(|it| it == subcommand))
 }
