@@ -114,8 +114,9 @@ impl StateBuilder {
         // deduplication table, or the command could succeed after it was reported as failed.
         let record = !read && (request.record || proposed);
         // The same holds for a decline, which ends an attempt at a dead node. The router of an older
-        // release could not delegate the message, and must try the next replica instead.
-        if applied.reply.is_unsupported() && !(record && pages.all_nodes_delegate()) {
+        // release could not delegate the message, and must try the next replica instead, unless an
+        // earlier round of this attempt may still apply it.
+        if applied.reply.is_unsupported() && !(record && (proposed || pages.all_nodes_delegate())) {
             return Outcome::NotProposed(Reason::Unsupported);
         }
         // A retry must find the reply. In a transaction, the client's node computes it instead.
@@ -275,6 +276,7 @@ mod tests {
     };
     use simpledynamo_data::{
         dispatch::run::{RunCommand, RunReply, RunStep, Scope},
+        operation::TypedCommand,
         value::intent::{Intent, TxnId},
     };
 
@@ -366,6 +368,19 @@ mod tests {
             assert_eq!(serve(&increment(2, 1, 1)), counted(1));
             assert_eq!(has_voted(serve(&delayed)), !record);
         }
+    }
+
+    #[test]
+    fn the_decline_of_a_possibly_applied_message_is_recorded_beside_older_nodes() {
+        let args = ["entity|ask", "Unknown/a", "Message", ""];
+        let command = Command::Call(TypedCommand::new(&args, 0));
+        let key = Key::from("Unknown/a");
+        let request = Request { key, command, record: true, ..increment(1, 1, 1) };
+        let mut builder = StateBuilder::new(None, Context::new(1, 100));
+        let mut serve = |proposed| builder.serve(&request, proposed, &PageAccess::default());
+        assert_eq!(serve(false), Outcome::NotProposed(Reason::Unsupported));
+        let declined = Outcome::Done { reply: TxnReply::Unsupported.into(), recorded: true };
+        assert_eq!(serve(true), declined);
     }
 
     #[test]
