@@ -8,6 +8,9 @@ use tokio::time::Instant;
 const WAIT: Duration = Duration::from_secs(3_600);
 /// A head that is declined this soon after a dead letter belongs to the same backlog.
 const BACKLOG_GAP: Duration = Duration::from_secs(30);
+/// The longest time in which a backlog is given up. A steady stream of new messages would otherwise
+/// never wait again.
+const BACKLOG_TIME: Duration = Duration::from_secs(300);
 
 /// An entity's stored messages that wait for each other.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,8 +46,9 @@ impl Waits {
         let has_one_wait = !matches!(queue, Queue::Subscription(_));
         let new = Wait { head, since: now, last_decline: now };
         let wait = self.all.entry((entity.clone(), queue)).or_insert(new);
-        let is_backlog =
-            wait.last_decline >= wait.since + WAIT && now < wait.last_decline + BACKLOG_GAP;
+        let end = wait.since + WAIT;
+        let is_backlog = wait.last_decline >= end
+            && now < (wait.last_decline + BACKLOG_GAP).min(end + BACKLOG_TIME);
         if wait.head != head && !(has_one_wait && is_backlog) {
             wait.since = now;
         }
@@ -89,6 +93,15 @@ mod tests {
             assert_eq!(decline(WAIT + SECOND, 2), is_over);
             assert!(!decline(WAIT + SECOND + BACKLOG_GAP, 3));
         }
+    }
+
+    #[test]
+    fn a_steady_stream_behind_a_backlog_waits_again() {
+        let (mut waits, now, key) = (Waits::default(), Instant::now(), Key::from("a"));
+        let mut decline = |at, head| waits.decline(now + at, &key, Queue::Outbox, head);
+        assert!(!decline(Duration::ZERO, 0) && !decline(WAIT / 2, 0) && decline(WAIT, 0));
+        let first_to_wait = (1..3_600).find(|at| !decline(WAIT + Duration::from_secs(*at), *at));
+        assert_eq!(first_to_wait, Some(BACKLOG_TIME.as_secs()));
     }
 
     #[test]
