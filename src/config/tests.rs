@@ -83,7 +83,8 @@ fn shipped_file_is_the_defaults() {
             "celery",
             "celery??[0-9]",
             "celery-task*-meta-*",
-            "_kombu.binding.*",
+            "_kombu.binding*",
+            "celeryev.*",
             "*.celery.pidbox*",
             "unacked*",
         ]
