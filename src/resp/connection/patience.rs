@@ -117,9 +117,13 @@ impl<S: ClientTransport> Client<S> {
         // A client without replies repeats nothing.
         let call = call.filter(|_| self.session.replies == Replies::On);
         let has_patient_keys = call.and_then(|(spec, args)| self.has_patient_keys(spec, args));
+        // A command such as `MULTI` or `SELECT` only accompanies those with keys.
+        let may_wait = |spec: &Spec| {
+            has_patient_keys.unwrap_or(matches!(spec.group, "connection" | "transactions"))
+        };
         let pipeline = &mut self.current_pipeline;
         pipeline.repetition = match call {
-            Some((spec, args)) if has_patient_keys != Some(false) => {
+            Some((spec, args)) if may_wait(spec) => {
                 pipeline.repetition.after(&self.session, spec, args)
             }
             _ => Repetition::Harmful,
@@ -129,19 +133,16 @@ impl<S: ClientTransport> Client<S> {
         self.session.activity.patient_until.set(is_patient.then(|| self.now + PATIENCE));
     }
 
-    /// `None` for a command such as `MULTI` or `SELECT`, which only accompanies those with keys.
+    /// `None` for a command without keys.
     fn has_patient_keys(&self, spec: &'static Spec, args: &[Bytes]) -> Option<bool> {
         let patterns = &self.shared.settings.patient_keys;
         if patterns.iter().any(|pattern| pattern == "*") {
             return Some(true);
         }
         let keys = touched(spec, args).keys;
-        if keys.is_empty() {
-            return (!matches!(spec.group, "connection" | "transactions")).then_some(false);
-        }
         let is_patient =
             |key: &Bytes| patterns.iter().any(|it| glob::matches(it.as_bytes(), key, false));
-        Some(keys.iter().all(|(key, _)| is_patient(key)))
+        (!keys.is_empty()).then(|| keys.iter().all(|(key, _)| is_patient(key)))
     }
 
     /// Returns the time, if all input of a patient library has been answered.

@@ -202,6 +202,22 @@ fn only_repeatable_pipelines_of_patient_libraries_wait_through_an_outage() -> Re
 }
 
 #[test]
+fn a_command_without_keys_leaves_a_later_transaction_patient() -> Result<(), Failure> {
+    play_with(cut_for::<9>, async |scene| {
+        let cut = Instant::now() + CUT_AT;
+        let mut client = scene.connect();
+        // With users, even `MULTI` needs the catalog lease.
+        for line in ["ACL SETUSER app on", "CLIENT SETINFO LIB-NAME redis-py", "GET a", "TIME"] {
+            client.call(line).await.unwrap();
+        }
+        sleep_until(cut + ms(4_000)).await;
+        let replies = replies(&mut client, "MULTI\r\nSET a 1\r\nEXEC").await;
+        assert!(Instant::now() >= cut + ms(9_000), "{replies:?}");
+        assert!(replies.len() == 3 && !replies.iter().any(|it| is_failure(it)), "{replies:?}");
+    })
+}
+
+#[test]
 fn a_command_that_may_continue_a_harmful_pipeline_gets_its_error() -> Result<(), Failure> {
     play_with(cut_for::<9>, async |scene| {
         let cut = Instant::now() + CUT_AT;
