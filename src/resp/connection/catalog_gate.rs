@@ -7,7 +7,7 @@ use crate::{
         admission::{self, LeaseAdmission},
         scripts,
     },
-    state::{Action, Session, Shared},
+    state::{Session, Shared},
 };
 use futures::future::LocalBoxFuture;
 use simpledynamo_config::users::DEFAULT;
@@ -16,8 +16,6 @@ use tokio::time::Instant;
 
 #[derive(Default)]
 pub(super) struct CatalogGate {
-    /// A command that waits for the lease, or for `script_fetch`.
-    deferred: Option<Request>,
     /// Since when the buffered commands have been waiting for the lease.
     waiting_since: Option<Instant>,
     script_fetch: Option<LocalBoxFuture<'static, ()>>,
@@ -37,23 +35,18 @@ impl CatalogGate {
         CatalogGate { is_provisional, ..CatalogGate::default() }
     }
 
-    pub(super) fn has_deferred(&self) -> bool {
-        self.deferred.is_some()
+    pub(super) fn is_fetching(&self) -> bool {
+        self.script_fetch.is_some()
     }
 
-    pub(super) fn deferred(&self) -> Option<&Request> {
-        self.deferred.as_ref()
-    }
-
-    /// Begins a turn, after its commands were read. Returns the deferred command if it may try
-    /// again.
+    /// Begins a turn, after its commands were read.
     pub(super) fn begin_turn(
         &mut self,
         shared: &Shared,
         session: &mut Session,
         has_commands: bool,
-    ) -> Option<Request> {
-        if has_commands || self.has_deferred() || self.is_provisional {
+    ) {
+        if has_commands || self.is_provisional {
             self.has_lease = shared.catalog.has_lease();
         }
         if self.has_lease {
@@ -62,17 +55,15 @@ impl CatalogGate {
                 self.is_revoked = !authenticate_again(shared, session);
             }
         }
-        self.deferred.take_if(|_| self.script_fetch.is_none())
     }
 
-    /// Returns the command unless it is deferred, and the action that replaces it if it is refused.
     pub(super) fn admit(
         &mut self,
         shared: &Rc<Shared>,
         session: &Session,
-        request: Request,
-    ) -> Option<(Request, Option<Action>)> {
-        let Request::Command(args) = &request else { return Some((request, None)) };
+        request: &Request,
+    ) -> LeaseAdmission {
+        let Request::Command(args) = request else { return LeaseAdmission::Run };
         let admission = if self.has_lease {
             LeaseAdmission::Run
         } else {
@@ -81,21 +72,17 @@ impl CatalogGate {
         };
         match admission {
             LeaseAdmission::Defer => {}
-            LeaseAdmission::Refuse(action) => {
-                self.has_fetched = false;
-                return Some((request, Some(action)));
-            }
+            LeaseAdmission::Refuse(_) => self.has_fetched = false,
             LeaseAdmission::Run => {
                 if !std::mem::take(&mut self.has_fetched) {
                     self.script_fetch = scripts::fetch_missing(shared, session, args);
                 }
-                if self.script_fetch.is_none() {
-                    return Some((request, None));
+                if self.is_fetching() {
+                    return LeaseAdmission::Defer;
                 }
             }
         }
-        self.deferred = Some(request);
-        None
+        admission
     }
 
     /// Notes that all buffered commands have started. Later ones get a deadline of their own.
@@ -103,8 +90,8 @@ impl CatalogGate {
         self.waiting_since = None;
     }
 
-    pub(super) fn discard_deferred(&mut self) {
-        (self.deferred, self.script_fetch) = (None, None);
+    pub(super) fn cancel_fetch(&mut self) {
+        self.script_fetch = None;
     }
 
     /// Whether a subscriber or a monitor must get no messages, because it may have been revoked.

@@ -6,8 +6,13 @@
 //! checks in a row. A stalled node makes no such observation, and so never drops a command by
 //! mistake.
 
-use super::{Client, parser::Request, socket::ClientTransport};
-use crate::state::session::Replies;
+use super::{
+    Client,
+    parser::Request,
+    socket::ClientTransport,
+    state::{Close, State},
+};
+use crate::state::session::{Presence, Replies};
 use simpledynamo_data::common::args;
 use std::{io, pin::Pin, time::Duration};
 use tokio::time::{Instant, Sleep, sleep};
@@ -46,14 +51,15 @@ fn is_client_reply(request: &Request) -> bool {
 impl<S: ClientTransport> Client<S> {
     /// Whether the client may be waiting for this node. A blocked command notices a close itself.
     pub(super) fn owes_reply(&self) -> bool {
-        (self.commands.pipeline.has_unfinished() || self.gate.has_deferred())
+        (self.commands.pipeline.has_unfinished() || self.awaits_catalog())
             && self.wants_replies()
             && self.output.is_empty()
-            && !(self.input_closed || self.closing || self.is_only_blocked())
+            && self.state == State::Open
+            && !self.is_only_blocked()
     }
 
     fn wants_replies(&self) -> bool {
-        let next = self.held.as_ref().or(self.gate.deferred());
+        let next = self.parked.as_ref().filter(|_| !self.is_paused()).map(|it| &it.request);
         self.session.replies == Replies::On
             && !self.reply_wait.is_silent
             && !next.is_some_and(is_client_reply)
@@ -73,7 +79,7 @@ impl<S: ClientTransport> Client<S> {
         let answered = Some(self.session.tracking.started.get().saturating_sub(unanswered));
         let is_quiet = answered == self.reply_wait.answered
             && self.read_ahead()?
-            && !self.input_closed
+            && self.state == State::Open
             && self.reply_wait.received == self.positions.received;
         let wait = &mut self.reply_wait;
         wait.quiet_checks = if is_quiet { wait.quiet_checks + 1 } else { 0 };
@@ -90,14 +96,13 @@ impl<S: ClientTransport> Client<S> {
     /// Handles the end or the failure of the connection. If the client has left, its commands that
     /// have not started are dropped.
     pub(super) fn note_disconnect(&mut self) {
-        self.session.activity.is_disconnected.set(true);
+        self.session.activity.presence.update(|it| it.max(Presence::Disconnected));
         if !(self.has_waited() && self.wants_replies()) {
             return;
         }
-        self.session.activity.has_left.set(true);
-        self.held = None;
+        self.session.activity.presence.set(Presence::Left);
         self.input.clear();
         self.hang_up();
-        self.closed_by_server = false;
+        self.state = State::Closing(Close::Immediate);
     }
 }

@@ -45,10 +45,13 @@ fn poll_if_present<F: Future>(
 
 impl<S: ClientTransport> Client<S> {
     pub(super) async fn next_event(&mut self) -> io::Result<Event> {
-        let reads_ahead = (self.blocking || self.postponed.is_some()) && self.may_read_ahead();
+        let is_paused = self.is_paused();
+        let is_closing = self.state.is_closing();
+        let is_deferred = self.awaits_catalog();
+        let reads_ahead = (self.blocking || is_paused) && self.may_read_ahead();
         let has_large_input = (self.parser.wanted_bytes().is_some()
             || (self.large_input.holds_memory() && self.needs_input))
-            && !self.closing;
+            && !is_closing;
         let is_only_blocked = self.is_only_blocked();
         let owes_reply = self.owes_reply();
         let may_leave = owes_reply && self.has_waited();
@@ -56,21 +59,21 @@ impl<S: ClientTransport> Client<S> {
         let Client { shared, socket, commands, output, session, gate, parser, large_input, .. } =
             self;
         let withholds = gate.withholds_messages(shared, session);
-        let awaits_catalog = withholds || gate.has_deferred();
+        let awaits_catalog = withholds || is_deferred;
         let takes_messages = output.takes_messages() && !withholds && !self.messages_wait;
         // A blocked command proceeds even if its output is full, because it would otherwise hold up
         // the clients that wait behind it for the same key.
         let work = !commands.pipeline.is_empty() && (output.has_capacity(0) || is_only_blocked);
         let unsent = !output.is_empty() || socket.has_unsent();
         let awaits_budget = output.waits_for_budget(commands.pipeline.len());
-        let reads = self.needs_input && !self.closing && !(work && commands.awaits_turn());
+        let reads = self.needs_input && !is_closing && !(work && commands.awaits_turn());
         // A close must be seen before a blocked command tries to pop.
         let reads_first = reads_ahead || may_leave;
 
         let mut readable = pin!((reads_first || reads).then(|| socket.readable()));
         let mut writable = pin!(unsent.then(|| socket.writable()));
         let mut budget = pin!(awaits_budget.then(|| shared.output_budget.freed()));
-        let mut pause = pin!(self.postponed.is_some().then(|| shared.pause.changed()));
+        let mut pause = pin!(is_paused.then(|| shared.pause.changed()));
         let mut catalog = pin!(awaits_catalog.then(|| gate.progressed(shared)));
         let mut message = pin!(takes_messages.then(|| session.inbox.has_message()));
         let mut tracking = pin!(session.tracking.is_on().then(|| session.tracking.changed()));
@@ -137,7 +140,7 @@ impl<S: ClientTransport> Client<S> {
                 if let Some(since) = idle_since {
                     self.end_idle_time(since);
                 }
-                self.read()?;
+                self.read(false)?;
             }
             Event::ReadableAfterWait => _ = self.read_ahead()?,
             Event::Messages => self.take_messages(),

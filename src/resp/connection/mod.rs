@@ -22,9 +22,13 @@ pub(super) mod parser;
 mod patience;
 mod pipeline;
 pub(super) mod socket;
+mod state;
 
 use super::{
-    commands::{catalog::admission, pubsub, tracking, transactions},
+    commands::{
+        catalog::admission::{self, LeaseAdmission},
+        pubsub, tracking, transactions,
+    },
     dispatch::{self, Dispatched},
     execute::executor_of,
     state::{
@@ -32,7 +36,7 @@ use super::{
         command_stats::CallRecord,
         inbox::Inbox,
         increment,
-        session::{Endpoints, Port},
+        session::{Endpoints, Port, Presence},
         unblock::UnblockReason,
         waiters::Blocked,
     },
@@ -48,6 +52,7 @@ use simpledynamo_actors::{
 use simpledynamo_data::{frame::Frame, may_amplify, operation::Command};
 use simpledynamo_protocol::execution::Body;
 use socket::{ClientTransport, Socket};
+use state::{Awaited, Close, Parked, State};
 use std::{io, net::SocketAddr, os::fd::AsRawFd, rc::Rc, time::Duration};
 use tokio::{
     net::TcpStream,
@@ -87,12 +92,10 @@ struct Client<S> {
     unfinished: usize,
     commands: Connection<ReplyOptions>,
     output: Output,
-    /// A command that `CLIENT PAUSE` holds back. It counts as a blocked client.
-    postponed: Option<(Request, Blocked)>,
+    state: State,
+    parked: Option<Parked>,
     gate: CatalogGate,
     large_input: large_input::LargeInput,
-    /// A server command that waits for the commands before it.
-    held: Option<Request>,
     positions: order::InputPositions,
     reply_wait: departure::ReplyWait,
     current_pipeline: patience::CurrentPipeline,
@@ -105,11 +108,7 @@ struct Client<S> {
     draining: bool,
     /// Whether the inbox waits for the reply to the last command, which may add messages to it.
     messages_wait: bool,
-    /// Whether the end of the input was read ahead of commands that have yet to start.
-    input_closed: bool,
     needs_input: bool,
-    closing: bool,
-    closed_by_server: bool,
     /// Commands started since the connection last yielded.
     commands_this_turn: usize,
     /// Whether input has arrived since `Activity::last_input` was updated.
@@ -137,9 +136,9 @@ impl<S: ClientTransport> Client<S> {
             socket,
             session,
             input: BytesMut::new(),
-            postponed: None,
+            state: State::Open,
+            parked: None,
             large_input: Default::default(),
-            held: None,
             positions: Default::default(),
             reply_wait: departure::ReplyWait::new(),
             current_pipeline: Default::default(),
@@ -147,10 +146,7 @@ impl<S: ClientTransport> Client<S> {
             has_write: false,
             draining: false,
             messages_wait: false,
-            input_closed: false,
             needs_input: true,
-            closing: false,
-            closed_by_server: false,
             commands_this_turn: 0,
             has_new_input: false,
             now: Instant::now(),
@@ -164,13 +160,15 @@ impl<S: ClientTransport> Client<S> {
         let stopped = tokio::select! {
             biased;
             is_graceful = inbox.closed() => {
-                self.closed_by_server &= is_graceful;
+                if !is_graceful {
+                    self.state = State::Closing(Close::Immediate);
+                }
                 is_graceful
             }
             () = self.serve() => false,
         };
         if stopped {
-            self.closing = true;
+            self.state.close();
             self.session.activity.is_stopping.set(true);
             self.session.unblocker.interrupt(UnblockReason::Closed);
             let grace = if self.shared.topology.is_cut_off() { CUT_OFF_GRACE } else { STOP_GRACE };
@@ -184,14 +182,14 @@ impl<S: ClientTransport> Client<S> {
                 });
             }
         }
-        self.session.activity.has_left.set(true);
+        self.session.activity.presence.set(Presence::Left);
         self.shared.clients.borrow_mut().remove(&self.session.id);
         self.shared.pubsub.leave(self.session.id, &self.session.inbox);
         self.shared.monitors.leave(self.session.id);
         self.shared.stop_tracking(&self.session);
         self.shared.node.metrics.clients_closed.increment();
         self.count_unfinished(0);
-        if self.closed_by_server {
+        if self.state.lingers() {
             self.socket.linger().await;
         }
     }
@@ -203,7 +201,7 @@ impl<S: ClientTransport> Client<S> {
             return log::debug!("client {}: {error}", self.session.endpoints.peer);
         }
         self.turns().await;
-        if self.closed_by_server && self.session.activity.backup.get().is_granted {
+        if self.state.lingers() && self.session.activity.backup.get().is_granted {
             let peer = self.session.endpoints.peer;
             let sent = Box::pin(backup::send(&mut self.socket, &self.shared.settings.dir)).await;
             if let Err(error) = sent {
@@ -219,7 +217,7 @@ impl<S: ClientTransport> Client<S> {
                 Ok(false) => return,
                 Err(error) => {
                     log::debug!("client {}: {error}", self.session.endpoints.peer);
-                    self.closed_by_server = false;
+                    self.state.skip_lingering();
                     return self.finish_without_replies().await;
                 }
             }
@@ -245,7 +243,8 @@ impl<S: ClientTransport> Client<S> {
             self.evict_others(overdraft);
         }
         let is_done = self.commands.pipeline.is_empty();
-        if self.closing && is_done && self.output.is_empty() && !self.socket.has_unsent() {
+        if self.state.is_closing() && is_done && self.output.is_empty() && !self.socket.has_unsent()
+        {
             return Ok(false);
         }
         if self.commands_this_turn >= COMMANDS_PER_TURN {
@@ -258,8 +257,8 @@ impl<S: ClientTransport> Client<S> {
         }
         let is_idle = self.commands.pipeline.is_empty() && self.output.is_empty();
         let awaits_memory = self.parser.wanted_bytes().is_some();
-        let is_deferred = self.postponed.is_some() || self.gate.has_deferred() || awaits_memory;
-        if !self.needs_input && !self.closing && is_idle && !is_deferred {
+        let is_deferred = self.is_paused() || self.awaits_catalog() || awaits_memory;
+        if !self.needs_input && !self.state.is_closing() && is_idle && !is_deferred {
             // The buffered commands were waiting for output space, and the output has just been
             // flushed, so there is nothing to wait for.
             return Ok(true);
@@ -276,12 +275,20 @@ impl<S: ClientTransport> Client<S> {
         let is_exempt = inbox.is_subscribed()
             || inbox.is_monitor.get()
             || self.blocking
-            || self.postponed.is_some()
-            || self.gate.has_deferred();
+            || self.is_paused()
+            || self.awaits_catalog();
         let has_unsent = !self.output.is_empty() || self.socket.has_unsent();
         let awaits_input = self.needs_input && self.commands.pipeline.is_empty();
         let is_idle = !is_exempt && (has_unsent || awaits_input);
         activity.idle_seconds.update(|seconds| is_idle.then(|| seconds.unwrap_or(0)));
+    }
+
+    fn is_paused(&self) -> bool {
+        matches!(self.parked, Some(Parked { awaits: Awaited::Unpause { .. }, .. }))
+    }
+
+    fn awaits_catalog(&self) -> bool {
+        matches!(self.parked, Some(Parked { awaits: Awaited::Catalog, .. }))
     }
 
     /// Whether a blocking command is the only command in flight.
@@ -297,7 +304,9 @@ impl<S: ClientTransport> Client<S> {
             return;
         }
         (self.draining, self.blocking) = (false, false);
-        self.closing |= self.session.unblocker.abandoned.get();
+        if self.session.unblocker.abandoned.get() {
+            self.state.close();
+        }
         self.session.unblocker.reset();
         if self.session.activity.may_change.take() {
             if let Some(changed) = self.shared.clients.borrow().get(&self.session.id) {
@@ -333,7 +342,7 @@ impl<S: ClientTransport> Client<S> {
     /// Whether more input may be read while a command is blocked or paused. If not, a blocking
     /// command is interrupted.
     fn may_read_ahead(&mut self) -> bool {
-        if self.input_closed || self.closing {
+        if self.state != State::Open {
             self.session.unblocker.interrupt(UnblockReason::Closed);
             return false;
         }
@@ -366,15 +375,15 @@ impl<S: ClientTransport> Client<S> {
         }
     }
 
-    fn read(&mut self) -> io::Result<()> {
+    /// Reads once. If `is_ahead`, the buffered commands come before the end of the input.
+    fn read(&mut self, is_ahead: bool) -> io::Result<()> {
         let mut buffer = self.shared.read_buffer.borrow_mut();
         let read = self.socket.read(&mut buffer);
         let has_ended = matches!(read, Ok(0));
         match read {
-            // The input has ended, but the connection does not close yet: the blocking command may
-            // complete without blocking, and the commands after it must then run.
-            Ok(0) if self.blocking => self.input_closed = true,
-            Ok(0) => self.closing = true,
+            // A blocking command may complete without blocking, and those after it must then run.
+            Ok(0) if is_ahead || self.blocking => self.state.end_input(),
+            Ok(0) => self.state.close(),
             Ok(count) => {
                 self.needs_input = false;
                 self.has_new_input = true;
@@ -407,20 +416,22 @@ impl<S: ClientTransport> Client<S> {
                 self.session.activity.last_input.set(self.now);
             }
         }
-        let has_commands =
-            !self.input.is_empty() || self.postponed.is_some() || self.held.is_some();
-        let deferred = self.gate.begin_turn(&self.shared, &mut self.session, has_commands);
-        let deferred = deferred.or_else(|| self.held.take_if(|_| !self.draining));
-        if let Some(request) = deferred.or_else(|| Some(self.postponed.take()?.0))
-            && !self.closing
+        let has_commands = !self.input.is_empty() || self.parked.is_some();
+        self.gate.begin_turn(&self.shared, &mut self.session, has_commands);
+        let parked = self.parked.take_if(|parked| match parked.awaits {
+            Awaited::Pipeline => !self.draining,
+            Awaited::Catalog => !self.gate.is_fetching(),
+            Awaited::Unpause { .. } => true,
+        });
+        if let Some(request) = parked.map(|it| it.request)
+            && !self.state.is_closing()
         {
             self.take(request);
         }
-        while !self.closing
+        while !self.state.is_closing()
             && !self.draining
             && self.commands_this_turn < COMMANDS_PER_TURN
-            && self.postponed.is_none()
-            && !self.gate.has_deferred()
+            && self.parked.is_none()
             && self.commands.has_capacity()
             && self.has_space_for_arguments()
             && self.output.has_capacity(self.commands.pipeline.len())
@@ -429,7 +440,7 @@ impl<S: ClientTransport> Client<S> {
                 Ok(None) => {
                     self.needs_input = self.parser.wanted_bytes().is_none();
                     self.gate.input_drained();
-                    self.closing = self.input_closed;
+                    self.state.input_drained();
                     self.limit_unfinished();
                     return;
                 }
@@ -450,19 +461,28 @@ impl<S: ClientTransport> Client<S> {
 
     fn take(&mut self, request: Request) {
         if self.must_hold(&request) {
-            (self.held, self.draining) = (Some(request), true);
+            self.parked = Some(Parked { request, awaits: Awaited::Pipeline });
+            self.draining = true;
             return;
         }
-        let Some((request, refused)) = self.gate.admit(&self.shared, &self.session, request) else {
-            return;
+        let refused = match self.gate.admit(&self.shared, &self.session, &request) {
+            LeaseAdmission::Run => None,
+            LeaseAdmission::Refuse(action) => Some(action),
+            LeaseAdmission::Defer => {
+                self.parked = Some(Parked { request, awaits: Awaited::Catalog });
+                return;
+            }
         };
         if self.shared.pause.is_on()
             && let Request::Command(args) = &request
             && dispatch::is_paused(&self.shared, &self.session, args)
         {
-            self.postponed = Some((request, Blocked::new(&self.shared)));
+            let awaits = Awaited::Unpause { _blocked: Blocked::new(&self.shared) };
+            self.parked = Some(Parked { request, awaits });
             // A close drops the paused commands, unless it is behind a bulk writer's input.
-            self.closing = self.input_closed && self.input.len() < READ_BYTES;
+            if self.input.len() < READ_BYTES {
+                self.state.input_drained();
+            }
             self.limit_unfinished();
             return;
         }
@@ -562,8 +582,9 @@ impl<S: ClientTransport> Client<S> {
     }
 
     fn is_over_shared_limit(&mut self) -> bool {
-        let postponed = self.postponed.as_ref().map_or(0, |(request, _)| request.size());
-        let buffered = self.input.len() + self.parser.partial_bytes() + postponed;
+        let paused = self.parked.as_ref().filter(|_| self.is_paused());
+        let paused = paused.map_or(0, |it| it.request.size());
+        let buffered = self.input.len() + self.parser.partial_bytes() + paused;
         let total = self.count_unfinished(buffered);
         let limits = &self.shared.settings.limits;
         let ordinary = limits.inline_bytes().max(limits.key_bytes);
@@ -593,13 +614,12 @@ impl<S: ClientTransport> Client<S> {
     }
 
     fn hang_up(&mut self) {
-        self.closing = true;
-        self.closed_by_server = true;
-        self.postponed = None;
+        self.state = State::Closing(Close::Lingering);
+        self.parked = None;
         // Frees the memory that an unfinished command has reserved or waits for.
         self.session.transaction.clear();
         (self.parser, self.large_input) = (Parser::new(self.request_limits), Default::default());
-        self.gate.discard_deferred();
+        self.gate.cancel_fetch();
     }
 }
 

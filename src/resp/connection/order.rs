@@ -1,6 +1,8 @@
 //! The order of a connection's commands, as far as they have not entered its pipeline.
 
-use super::{Client, output::Output, parser::Request, pipeline, socket::ClientTransport};
+use super::{
+    Client, output::Output, parser::Request, pipeline, socket::ClientTransport, state::State,
+};
 use crate::commands::catalog::admission::changes_catalog;
 use crate::{
     commands::transactions,
@@ -92,12 +94,13 @@ impl<S: ClientTransport> Client<S> {
                 break;
             }
             if !is_drained || pauses == INPUT_PAUSES_MAX {
-                (self.input_closed, self.closed_by_server) = (true, true);
+                self.state.refuse_input();
                 break;
             }
             tokio::time::sleep(INPUT_PAUSE).await;
         }
-        self.positions.refused = if self.input_closed { u64::MAX } else { self.positions.received };
+        self.positions.refused =
+            if self.state == State::Open { self.positions.received } else { u64::MAX };
         self.commands.pipeline.has_unknown_outcome = false;
         Ok(())
     }
@@ -112,10 +115,8 @@ impl<S: ClientTransport> Client<S> {
     /// Reads until the socket is empty. Returns false if `has_room` ends that first.
     pub(super) fn read_while(&mut self, has_room: fn(&mut Self) -> bool) -> io::Result<bool> {
         while has_room(self) {
-            let (before, was_closing) = (self.positions.received, self.closing);
-            self.read()?;
-            // The buffered commands come before the end of the input.
-            self.input_closed |= std::mem::replace(&mut self.closing, was_closing);
+            let before = self.positions.received;
+            self.read(true)?;
             if self.positions.received == before {
                 return Ok(true);
             }
@@ -130,18 +131,19 @@ impl<S: ClientTransport> Client<S> {
         self.session.activity.idle_seconds.set(None);
         self.output = Output::new(Rc::clone(&self.shared.output_budget));
         self.large_input = Default::default();
-        self.input_closed = true;
         while !self.commands.pipeline.has_unknown_outcome {
             // An error means that the kernel has no more input.
-            let has_more =
-                !self.closing && self.read_available().is_ok_and(|is_drained| !is_drained);
-            self.input_closed = !has_more;
+            let has_more = !self.state.is_closing()
+                && self.read_available().is_ok_and(|is_drained| !is_drained);
+            if !has_more {
+                self.state.end_input();
+            }
             self.commands_this_turn = 0;
             self.end_draining();
             self.take_commands();
             if std::mem::take(&mut self.blocking) {
                 self.commands.cancel_last();
-                self.closing = true;
+                self.state.close();
             }
             if !self.commands.pipeline.is_empty() {
                 let mut discard = |outcome, state| {
@@ -149,13 +151,13 @@ impl<S: ClientTransport> Client<S> {
                     true
                 };
                 poll_fn(|cx| self.commands.poll(cx, &mut discard)).await;
-            } else if self.gate.has_deferred() && !self.closing {
+            } else if self.awaits_catalog() && !self.state.is_closing() {
                 self.gate.progressed(&self.shared).await;
             } else {
                 break;
             }
             tokio::task::yield_now().await;
         }
-        self.closing = true;
+        self.state.close();
     }
 }

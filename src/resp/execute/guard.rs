@@ -127,7 +127,7 @@ impl CommandGuard {
 
     /// Ends once the command can no longer wait. Its connection sets both flags, and then polls.
     async fn ended(&self) -> Refusal {
-        poll_fn(|_| match (self.activity.has_left.get(), self.activity.is_stopping.get()) {
+        poll_fn(|_| match (self.activity.has_left(), self.activity.is_stopping.get()) {
             (true, _) => Poll::Ready(CANCELLED),
             (false, true) => Poll::Ready(STOPPING.into()),
             (false, false) => Poll::Pending,
@@ -138,7 +138,7 @@ impl CommandGuard {
 
 impl StartGuard for CommandGuard {
     fn is_open(&self) -> bool {
-        !self.activity.has_left.get()
+        !self.activity.has_left()
             && !self.is_paused()
             && !self.is_unconfirmed()
             && self.check_permissions().is_ok()
@@ -147,7 +147,7 @@ impl StartGuard for CommandGuard {
     fn opened(&self) -> LocalBoxFuture<'_, Result<(), Refusal>> {
         Box::pin(async move {
             loop {
-                if self.activity.has_left.get() {
+                if self.activity.has_left() {
                     return Err(CANCELLED);
                 } else if self.is_paused() {
                     tokio::select! {

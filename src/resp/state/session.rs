@@ -93,6 +93,16 @@ impl Endpoints {
     }
 }
 
+/// Whether a client still waits for its commands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Presence {
+    Connected,
+    /// The end of the input has been read, or the connection has failed. The commands still start.
+    Disconnected,
+    /// The connection has ended, or its client has given up. No waiting command starts.
+    Left,
+}
+
 /// The part of a session that changes with every command. All clones of the session share it, so
 /// `CLIENT LIST` always sees current values.
 #[derive(Debug)]
@@ -113,10 +123,7 @@ pub(crate) struct Activity {
     pub(crate) may_change: Cell<bool>,
     /// Whether the connection closes after the reply to the last command.
     pub(crate) is_killed: Cell<bool>,
-    /// Whether the connection has ended, or its client has given up. No waiting command starts then.
-    pub(crate) has_left: Cell<bool>,
-    /// Whether the end of the input has been read, or the connection has failed.
-    pub(crate) is_disconnected: Cell<bool>,
+    pub(crate) presence: Cell<Presence>,
     /// Until when the current pipeline waits through an outage, if it is patient.
     pub(crate) patient_until: Cell<Option<Instant>>,
     /// Whether the node closes the connection after its commands in flight.
@@ -142,7 +149,11 @@ pub(crate) struct Activity {
 
 impl Activity {
     pub(crate) fn is_connected(&self) -> bool {
-        !self.has_left.get() && !self.is_disconnected.get()
+        self.presence.get() == Presence::Connected
+    }
+
+    pub(crate) fn has_left(&self) -> bool {
+        self.presence.get() == Presence::Left
     }
 
     /// Whether the client prefers a closed connection to an error. See `connection::patience`.
@@ -168,8 +179,7 @@ impl Default for Activity {
             pipelines: Cell::default(),
             may_change: Cell::default(),
             is_killed: Cell::default(),
-            has_left: Cell::default(),
-            is_disconnected: Cell::default(),
+            presence: Cell::new(Presence::Connected),
             patient_until: Cell::default(),
             is_stopping: Cell::default(),
             unconfirmed_since: Cell::default(),
