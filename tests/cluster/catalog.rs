@@ -3,7 +3,11 @@
 use crate::support::{LocalNodes, hex, until};
 use nix::sys::signal::Signal;
 use simpledynamo_data::value::database::reserved_key;
-use std::fs;
+use simpledynamo_protocol::node::catalog_lease::LEASE_MILLIS;
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
 
 const IDS: [&str; 3] = ["1", "2", "3"];
 const LIBRARY: &str = "#!lua name=shop\nredis.register_function('bump', \
@@ -79,6 +83,26 @@ fn a_node_that_was_down_asks_for_a_new_password_of_default() {
     assert_eq!(early.ask("AUTH pw"), "+OK");
     assert!(early.ask("PUBLISH news secret").starts_with(':'));
     assert_eq!(subscriber.reply().join(" "), "");
+}
+
+#[test]
+fn a_change_beside_a_long_silent_node_ends_early_and_is_in_effect_there() {
+    let mut nodes = LocalNodes::new(&IDS, "quorum");
+    start(&mut nodes);
+    let mut paused = nodes.connect("3");
+    nodes.signal("3", Signal::SIGSTOP);
+    let mut number = 0;
+    until("a change that waits for no lease", || {
+        number += 1;
+        let register = format!("redis.register_function('f', function() return {number} end)");
+        let code = format!("#!lua name=l\n{register}");
+        let began = Instant::now();
+        let reply = nodes.connect("1").try_ask(&["FUNCTION", "LOAD", "REPLACE", &code]).unwrap();
+        reply == "l" && began.elapsed() < Duration::from_millis(LEASE_MILLIS / 2)
+    });
+    paused.send(&["FCALL", "f", "0"]).unwrap();
+    nodes.signal("3", Signal::SIGCONT);
+    assert_eq!(paused.reply().join(" "), format!(":{number}"));
 }
 
 #[test]

@@ -72,6 +72,9 @@ pub trait Inbound: 'static {
     /// `epoch` is the message's stamp, or 0.
     fn deliver(&self, from: NodeId, message: Message, epoch: u64, cause: Cause);
 
+    /// Called for each read from a peer's connection, before its messages are delivered.
+    fn heard(&self, peer: NodeId);
+
     /// Called after each completed handshake, in either direction. It identifies the peer's
     /// incarnation, but does not mean that the peer is healthy.
     fn met(&self, peer: PeerIdentity);
@@ -268,6 +271,10 @@ struct Redialing {
 impl Inbound for Redialing {
     fn deliver(&self, from: NodeId, message: Message, epoch: u64, cause: Cause) {
         self.inbound.deliver(from, message, epoch, cause);
+    }
+
+    fn heard(&self, peer: NodeId) {
+        self.inbound.heard(peer);
     }
 
     fn met(&self, peer: PeerIdentity) {

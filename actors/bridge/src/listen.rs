@@ -318,6 +318,7 @@ impl PeerListener {
             }
             self.0.recorder.turn();
             self.0.counters.lock().bytes_in += read as u64;
+            self.0.inbound.heard(admitted.peer.id);
             self.deliver(&decoder, &mut received, admitted, first_deadline).map_err(|error| {
                 self.0.counters.lock().damaged += 1;
                 io::Error::new(io::ErrorKind::InvalidData, error)

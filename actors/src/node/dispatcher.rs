@@ -149,6 +149,10 @@ impl Inbound for Dispatcher {
         }
     }
 
+    fn heard(&self, peer: NodeId) {
+        self.peers.count_received(peer);
+    }
+
     fn met(&self, peer: PeerIdentity) {
         self.addresses.membership.do_send(PeerConnected(peer));
         self.addresses.notifier.do_send(PeerConnected(peer));

@@ -112,6 +112,14 @@ impl CachedCatalog {
         lease
     }
 
+    /// The [lease](CachedCatalog::lease), which has just observed the peers' traffic.
+    pub(crate) fn observed_lease(&self) -> RefMut<'_, CatalogLease> {
+        let mut lease = self.lease();
+        let received = self.node.peers.received();
+        lease.observe(self.clock.steady(), &received);
+        lease
+    }
+
     /// Whether changes go to the catalog. Until all nodes support it, they apply to this node only.
     pub(crate) fn is_in_use(&self) -> bool {
         self.node.peers.all_read_now(DataFormat::Catalog)

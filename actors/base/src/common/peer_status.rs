@@ -51,12 +51,27 @@ pub struct PeerStatuses {
     /// By how many formats the oldest peer's last report was behind this version.
     formats_behind: Arc<AtomicU32>,
     foundings: Arc<Mutex<FoundingTable>>,
+    received: Arc<Mutex<BTreeMap<NodeId, u64>>>,
 }
 
 impl PeerStatuses {
     /// This node's founding id, and the peers' claims.
     pub fn foundings(&self) -> MutexGuard<'_, FoundingTable> {
         self.foundings.lock()
+    }
+
+    /// Counts a read from the peer's connection. Call this before its messages are handled.
+    #[doc(hidden)]
+    pub fn count_received(&self, peer: NodeId) {
+        *self.received.lock().entry(peer).or_default() += 1;
+    }
+
+    /// The number of reads from each peer's connections since this node's start. A catalog lease
+    /// counts as expired if these numbers stand still, so they are never reset.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn received(&self) -> BTreeMap<NodeId, u64> {
+        self.received.lock().clone()
     }
 
     #[must_use]

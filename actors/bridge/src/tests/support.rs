@@ -296,6 +296,8 @@ impl Inbound for Inbox {
         self.0.received.borrow_mut().push((from, message));
     }
 
+    fn heard(&self, _: NodeId) {}
+
     fn met(&self, peer: PeerIdentity) {
         self.0.met.borrow_mut().push(peer);
     }

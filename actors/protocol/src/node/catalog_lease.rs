@@ -3,6 +3,7 @@
 //! A node serves clients from its cached catalog only while it has a lease. A lease is measured from
 //! a request, not from the response, so a pause or a delayed message can only shorten it. A version
 //! is *settled* when every peer has confirmed it, or when all leases from before it have expired.
+//! The lease of a peer has expired if no confirming node has heard from it for a lease's duration.
 //!
 //! Reports replace reads and waits only among nodes that agree on the set of nodes, and only once
 //! no removed node can take part any more. `docs/protocol/catalog.md` has the rules.
@@ -12,7 +13,7 @@ use crate::{
     time::WallMillis,
 };
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The duration of a lease.
 pub const LEASE_MILLIS: u64 = 2_000;
@@ -56,13 +57,16 @@ pub struct CatalogReport {
     generation: u64,
     /// Whether the sender has yet to make a [required read](CatalogLease::require_read).
     owes_read: bool,
+    /// The peers that were [silent](CatalogLease::observe) after the echoed reports had arrived.
+    silent: BTreeSet<NodeId>,
 }
 
 impl CatalogReport {
-    /// Also decodes the reports of versions without ring maps, which lack the last two fields.
+    /// Also decodes the reports of older versions, which lack up to three of the last fields. Those
+    /// versions ignore the fields that they do not know.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<CatalogReport> {
-        postcard::from_bytes(&[bytes, &[0, 0]].concat()).ok()
+        postcard::from_bytes(&[bytes, &[0, 0, 0]].concat()).ok()
     }
 }
 
@@ -71,6 +75,13 @@ impl CatalogReport {
 pub fn generation_of(ring: &Ring) -> u64 {
     let count = ring.nodes().len() + 2 * ring.map().removed.len();
     if ring.epoch() == 0 { 0 } else { count as u64 }
+}
+
+/// The count of a peer's traffic, and the time at which the node first observed that count.
+#[derive(Clone, Copy, Debug)]
+struct LastHeard {
+    received: u64,
+    at: WallMillis,
 }
 
 /// One node's lease, and the latest report of each peer.
@@ -90,6 +101,11 @@ pub struct CatalogLease {
     removals: usize,
     /// The earliest time at which the required read may begin.
     read_due: Option<WallMillis>,
+    heard: BTreeMap<NodeId, LastHeard>,
+    /// The time of the last [observation](CatalogLease::observe).
+    observed: WallMillis,
+    /// The silent peers at that time. Empty if a report has arrived since.
+    silent: BTreeSet<NodeId>,
 }
 
 impl CatalogLease {
@@ -108,6 +124,9 @@ impl CatalogLease {
             generation: 0,
             removals: 0,
             read_due: None,
+            heard: BTreeMap::new(),
+            observed: 0,
+            silent: BTreeSet::new(),
         }
     }
 
@@ -138,6 +157,7 @@ impl CatalogLease {
     pub fn set_nodes(&mut self, generation: u64, nodes: impl Iterator<Item = NodeId>) {
         let (mut old, peers) = (std::mem::take(&mut self.peers), nodes.filter(|it| *it != self.me));
         self.peers = peers.map(|node| (node, old.remove(&node).flatten())).collect();
+        self.heard.retain(|node, _| self.peers.contains_key(node));
         self.generation = generation;
     }
 
@@ -219,6 +239,28 @@ impl CatalogLease {
         }
     }
 
+    /// Finds the *silent* peers, from which this process has received nothing for
+    /// [`EXPIRY_MILLIS`]. Call this just before [`report`](Self::report) and
+    /// [`try_settle`](Self::try_settle), which otherwise take no peer for silent.
+    ///
+    /// `received` has a count for each peer, which grows before any of its messages is handled.
+    /// It must be read before `now`, so that a pause between the two readings shortens a silence.
+    pub fn observe(&mut self, now: WallMillis, received: &BTreeMap<NodeId, u64>) {
+        self.observed = now;
+        self.silent.clear();
+        for peer in self.peers.keys() {
+            let current = LastHeard { received: received.get(peer).copied().unwrap_or(0), at: now };
+            let heard = self.heard.entry(*peer).or_insert(current);
+            debug_assert!(heard.received <= current.received, "the count of {peer} has fallen");
+            if heard.received != current.received {
+                *heard = current;
+            }
+            if now >= heard.at.saturating_add(EXPIRY_MILLIS) {
+                self.silent.insert(*peer);
+            }
+        }
+    }
+
     /// Builds this node's next report.
     #[must_use]
     pub fn report(&self, now: WallMillis, is_urgent: bool) -> CatalogReport {
@@ -232,6 +274,7 @@ impl CatalogLease {
             echoes: self.reports().map(|report| (report.node, report.sent)).collect(),
             generation: self.generation,
             owes_read: self.read_due.is_some(),
+            silent: self.silent.clone(),
         }
     }
 
@@ -240,6 +283,8 @@ impl CatalogLease {
         if let Some(latest) = self.peers.get_mut(&report.node) {
             self.settled = self.settled.max(report.settled);
             *latest = Some(report);
+            // The echo of this report must not vouch for an earlier observation.
+            self.silent.clear();
         }
     }
 
@@ -254,12 +299,27 @@ impl CatalogLease {
     ///
     /// A peer's response to an earlier report does not count: the peer may have restarted since,
     /// and then have read an old copy.
+    ///
+    /// A peer need not confirm if it is silent at this node and at every peer that confirms. Its
+    /// old lease has then expired, and a new one needs a request that arrives after `stored`.
     pub fn try_settle(&mut self, now: WallMillis, version: u64, stored: WallMillis) -> bool {
         let confirms = |report: &CatalogReport| {
             report.version >= version && self.echo_in(report).is_some_and(|sent| sent >= stored)
         };
+        // A time equal to `stored` may be a fraction of a millisecond before the last copy.
+        let has_expired = |peer: &NodeId| {
+            let agrees = |report: &CatalogReport| {
+                report.silent.contains(peer) && self.echo_in(report) > Some(stored)
+            };
+            self.silent.contains(peer)
+                && self.observed > stored
+                && self.reports().filter(|report| confirms(report)).all(agrees)
+        };
         let is_confirmed = self.read_due.is_none()
-            && self.peers.values().all(|latest| latest.as_ref().is_some_and(confirms));
+            && self
+                .peers
+                .iter()
+                .all(|(peer, latest)| latest.as_ref().is_some_and(confirms) || has_expired(peer));
         if is_confirmed || now >= stored.saturating_add(EXPIRY_MILLIS) {
             self.settled = self.settled.max(version);
         }
@@ -309,8 +369,59 @@ mod tests {
     fn a_report_of_a_version_without_ring_maps_is_decoded() {
         let report = node(1).report(5, true);
         let bytes = postcard::to_allocvec(&report).unwrap();
-        assert_eq!(bytes, [1, 0, 1, 0, 0, 0, 5, 0, 0, 0]);
+        assert_eq!(bytes, [1, 0, 1, 0, 0, 0, 5, 0, 0, 0, 0]);
         assert_eq!(CatalogReport::decode(&bytes[..8]), Some(report));
+    }
+
+    /// The time at which the copies of version 7 are stored in [`settles`].
+    const STORED: u64 = 9_000;
+
+    /// Whether node 1 of five settles a version that nodes 2 and 3 confirm. Every node has last
+    /// heard from nodes 4 and 5 at time 0. `respond` gives the response of node 3.
+    fn settles(asked: u64, respond: impl Fn(&mut CatalogLease) -> CatalogReport) -> bool {
+        let [mut writer, mut second, mut third] = [1, 2, 3].map(|id| {
+            let mut lease = CatalogLease::new(NodeId(id), 0, (1..=5).map(NodeId));
+            lease.applied(7, false);
+            lease.observe(0, &BTreeMap::new());
+            lease
+        });
+        third.observe(STORED - 1, &heard_from(&[1, 2]));
+        second.receive(writer.report(asked, true));
+        third.receive(writer.report(asked, true));
+        writer.receive(report_after(&mut second, &[1, 3]));
+        writer.receive(respond(&mut third));
+        writer.observe(STORED + 2, &heard_from(&[2, 3]));
+        writer.try_settle(STORED + 2, 7, STORED)
+    }
+
+    fn heard_from(peers: &[u32]) -> BTreeMap<NodeId, u64> {
+        peers.iter().map(|peer| (NodeId(*peer), 1)).collect()
+    }
+
+    fn report_after(lease: &mut CatalogLease, peers: &[u32]) -> CatalogReport {
+        lease.observe(STORED + 1, &heard_from(peers));
+        lease.report(STORED + 1, false)
+    }
+
+    #[test]
+    fn a_version_is_settled_early_only_if_the_other_peers_are_silent_at_all_that_confirm() {
+        let later = STORED + 1;
+        let agree = |third: &mut CatalogLease| report_after(third, &[1, 2]);
+        assert!(settles(later, agree));
+        assert!(!settles(STORED, agree), "the request may be from before the last copy");
+        assert!(!settles(later, |it| report_after(it, &[1, 2, 5])), "node 5 may have read");
+        assert!(!settles(later, |it| it.report(later, false)), "the observation is too old");
+        assert!(!settles(later, |it| CatalogReport { version: 6, ..agree(it) }));
+        assert!(!settles(later, |it| CatalogReport { generation: 6, ..agree(it) }));
+        assert!(!settles(later, |it| CatalogReport { owes_read: true, ..agree(it) }));
+    }
+
+    #[test]
+    fn the_report_of_an_older_version_takes_no_peer_for_silent() {
+        assert!(!settles(STORED + 1, |third| {
+            let bytes = postcard::to_allocvec(&report_after(third, &[1, 2])).unwrap();
+            CatalogReport::decode(bytes.strip_suffix(&[2, 4, 5]).unwrap()).unwrap()
+        }));
     }
 
     #[test]

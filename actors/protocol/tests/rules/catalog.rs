@@ -1,14 +1,17 @@
 //! Simulation of the catalog's leases, under crashes, pauses, lost and late reports, and slow
-//! clocks, also while a node joins and a node is removed. The copies are linearizable registers.
+//! clocks, also while a node joins and a node is removed. The copies are linearizable registers,
+//! whose reads and writes cause the fewest messages that intersecting quorums allow.
 //!
 //! The invariant: a node with a lease has every change whose command has returned.
 
 use simpledynamo_data::common::splitmix;
 use simpledynamo_protocol::{
-    node::catalog_lease::{CatalogLease, CatalogReport, FAREWELL_MILLIS, generation_of},
+    node::catalog_lease::{
+        CatalogLease, CatalogReport, EXPIRY_MILLIS, FAREWELL_MILLIS, generation_of,
+    },
     ring::{NodeId, Ring, map::RingNode},
 };
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 const NODES: usize = 3;
 const COPIES: usize = 2;
@@ -43,6 +46,23 @@ enum Control {
     NoReadAfterStart,
     /// The read after a removal is made at once.
     EarlyReadAfterRemoval,
+    /// A peer that is silent at the writer counts as silent at all nodes.
+    SilentAtWriterOnly,
+    /// Only a report ends a silence, and no message of a read or a write.
+    OnlyReportsHeard,
+    /// A starting node takes its peers for silent until it hears from them.
+    SilentBeforeStart,
+    /// Half of the time suffices for a silence.
+    ShortSilence,
+}
+
+/// How often a run has exercised the rules.
+#[derive(Clone, Copy, Default)]
+struct Coverage {
+    /// The checks of a node with a lease against a returned change.
+    checks: u64,
+    /// The changes that have returned early although a node lacked them.
+    early_returns: u64,
 }
 
 #[derive(Clone, Copy)]
@@ -80,12 +100,13 @@ struct World {
     links: [[VecDeque<CatalogReport>; NODES]; NODES],
     /// By sender and receiver: until when the link delivers nothing.
     stalled: [[u64; NODES]; NODES],
+    /// By sender and receiver: the number of handled messages.
+    received: [[u64; NODES]; NODES],
     primary: u64,
     copies: [u64; COPIES],
     /// The newest version whose command has returned.
     returned: u64,
-    /// How often a node with a lease was checked against a returned change.
-    checks: u64,
+    coverage: Coverage,
 }
 
 fn id(node: usize) -> NodeId {
@@ -124,10 +145,11 @@ impl World {
             decided: 0,
             links: Default::default(),
             stalled: Default::default(),
+            received: Default::default(),
             primary: 0,
             copies: [0; COPIES],
             returned: 0,
-            checks: 0,
+            coverage: Coverage::default(),
         };
         world.nodes = (0..NODES).map(|node| world.start(node, 0, 0)).collect();
         world
@@ -159,6 +181,9 @@ impl World {
         }
         if self.lacks(Control::AnyGeneration) && ring.map().removed.is_empty() {
             lease.set_nodes(0, ring.nodes());
+        }
+        if self.lacks(Control::SilentBeforeStart) {
+            lease.observe(0, &self.received_by(node));
         }
         lease.applied(version, true);
         let (read, change, paused_until, farewell) = Default::default();
@@ -233,8 +258,35 @@ impl World {
         }
     }
 
+    fn received_by(&self, node: usize) -> BTreeMap<NodeId, u64> {
+        (0..NODES).map(|peer| (id(peer), self.received[peer][node])).collect()
+    }
+
+    fn observe(&mut self, node: usize) {
+        let now = self.clock(node);
+        let received = self.received_by(node);
+        if self.lacks(Control::ShortSilence) {
+            self.nodes[node].lease.observe(now.saturating_sub(EXPIRY_MILLIS / 2), &received);
+        }
+        self.nodes[node].lease.observe(now, &received);
+    }
+
+    /// Counts a message of a read or a write of a copy.
+    fn deliver_for_copy(&mut self, from: usize, node: usize) {
+        self.received[from][node] += u64::from(!self.lacks(Control::OnlyReportsHeard));
+    }
+
     fn send_report(&mut self, node: usize) {
-        let report = self.nodes[node].lease.report(self.clock(node), true);
+        let now = self.clock(node);
+        self.observe(node);
+        let mut report = self.nodes[node].lease.report(now, true);
+        if self.lacks(Control::SilentAtWriterOnly) {
+            let mut deaf = self.nodes[node].lease.clone();
+            let unchanging = (0..NODES).map(|peer| (id(peer), u64::MAX)).collect();
+            deaf.observe(0, &unchanging);
+            deaf.observe(now, &unchanging);
+            report = deaf.report(now, true);
+        }
         for peer in (0..NODES).filter(|peer| *peer != node) {
             self.links[node][peer].push_back(report.clone());
         }
@@ -250,6 +302,7 @@ impl World {
             if !self.serves(node, from) {
                 continue;
             }
+            self.received[from][node] += 1;
             let is_majority = self.lacks(Control::MajorityOfReports);
             let lease = &mut self.nodes[node].lease;
             lease.receive(report);
@@ -268,6 +321,9 @@ impl World {
             None => Some((now, None)),
             Some((began, None)) => {
                 let copy = self.index(COPIES);
+                // The reader's own replica and one other are a quorum.
+                let replica = if self.maps.len() > 1 { 0 } else { (node + 1 + copy) % NODES };
+                self.deliver_for_copy(node, replica);
                 Some((began, Some(self.copies[copy])))
             }
             Some((began, Some(version))) => {
@@ -282,15 +338,13 @@ impl World {
     fn change(&mut self, node: usize) {
         let now = self.clock(node);
         let change = self.nodes[node].change;
+        self.observe(node);
         self.nodes[node].change = match change {
             None if self.below(4) > 0 => None,
             None => self.commit(node),
             Some(Change::Copying { version, next }) => {
                 self.copies[next] = self.copies[next].max(version);
-                let missed = if self.maps.len() > 1 { NODES } else { self.index(NODES) };
-                for (_, holder) in self.nodes.iter_mut().enumerate().filter(|it| it.0 != missed) {
-                    holder.on_disk = holder.on_disk.max(version);
-                }
+                self.store_copy(node, version);
                 if next + 1 == COPIES || self.lacks(Control::OneCopy) {
                     Some(Change::Waiting { version, stored: now })
                 } else {
@@ -299,13 +353,33 @@ impl World {
             }
             waiting @ Some(Change::Waiting { version, stored }) => {
                 let lease = &mut self.nodes[node].lease;
+                let is_early = !lease.is_settled(version) && now < stored + EXPIRY_MILLIS;
                 let is_done = lease.try_settle(now, version, stored)
                     || self.control == Some(Control::NoWait)
                     || (self.control == Some(Control::EarlyConfirmation)
                         && self.have_reported(node, version));
+                let is_lacked = self.nodes.iter().any(|it| it.version < version);
+                self.coverage.early_returns += u64::from(is_done && is_early && is_lacked);
                 if is_done { self.reply(version) } else { waiting }
             }
         };
+    }
+
+    /// Has a quorum store a copy, and acknowledge it to the writer.
+    fn store_copy(&mut self, writer: usize, version: u64) {
+        if self.maps.len() > 1 {
+            self.nodes.iter_mut().for_each(|it| it.on_disk = it.on_disk.max(version));
+            return self.deliver_for_copy(0, writer);
+        }
+        let any = self.index(NODES);
+        let is_late = |node: &usize| {
+            self.now < self.nodes[*node].paused_until.max(self.stalled[*node][writer])
+        };
+        let missed = (0..NODES).filter(|node| *node != writer).find(is_late).unwrap_or(any);
+        for holder in (0..NODES).filter(|node| *node != missed) {
+            self.nodes[holder].on_disk = self.nodes[holder].on_disk.max(version);
+            self.deliver_for_copy(holder, writer);
+        }
     }
 
     /// Whether the last report of every peer has `version`.
@@ -330,20 +404,20 @@ impl World {
         None
     }
 
-    /// Returns the number of checks, or `None` if a node could serve an old version.
-    fn run(mut self) -> Option<u64> {
+    /// Returns `None` if a node could serve an old version.
+    fn run(mut self) -> Option<Coverage> {
         for _ in 0..STEPS {
             self.step();
             for node in 0..NODES {
                 if self.nodes[node].lease.remaining(self.clock(node)) > 0 && self.returned > 0 {
-                    self.checks += 1;
+                    self.coverage.checks += 1;
                     if self.nodes[node].version < self.returned {
                         return None;
                     }
                 }
             }
         }
-        Some(self.checks)
+        Some(self.coverage)
     }
 }
 
@@ -353,7 +427,11 @@ fn a_node_with_a_lease_has_every_returned_change() {
     let run = |seed| World::new(seed, None).run().unwrap_or_else(|| panic!("seed {seed}"));
     let fixed = crate::seeds::scaled(SEEDS);
     let changing = SEEDS..SEEDS + crate::seeds::scaled(CHANGING_SEEDS);
-    let checks: u64 = (0..fixed).chain(changing).map(run).sum();
+    let runs = Vec::from_iter((0..fixed).chain(changing).map(run));
+    let checks: u64 = runs.iter().map(|it| it.checks).sum();
+    let early_returns: u64 = runs.iter().map(|it| it.early_returns).sum();
+    println!("{} runs, {early_returns} early returns beside a silent node", runs.len());
+    assert!(early_returns > fixed / 100, "silent nodes are rare: {early_returns} early returns");
     assert!(checks > fixed * STEPS as u64, "leases or changes are rare: {checks} checks");
 }
 
@@ -374,6 +452,10 @@ fn each_control_lets_a_node_serve_an_old_version() {
         AnyGeneration,
         NoReadAfterStart,
         EarlyReadAfterRemoval,
+        SilentAtWriterOnly,
+        OnlyReportsHeard,
+        SilentBeforeStart,
+        ShortSilence,
     ];
     let is_caught = |control: &Control| {
         let mut seeds = match control {

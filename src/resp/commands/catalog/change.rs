@@ -109,8 +109,10 @@ pub(super) async fn settle(shared: &Shared, version: u64) -> Outcome<()> {
         let no_quorum = "a part of the ring has no quorum; the change takes effect when it returns";
         store::write_copies(shared).await.map_err(|_| incomplete(no_quorum))?;
         let stored = shared.clock.steady();
+        // A peer's silence counts only in the response to a report of a later millisecond.
+        sleep(Duration::from_millis(1)).await;
         let is_settled =
-            || shared.catalog.lease().try_settle(shared.clock.steady(), version, stored);
+            || shared.catalog.observed_lease().try_settle(shared.clock.steady(), version, stored);
         ask_peers_until(shared, is_settled).await;
     }
     if shared.node.peers.has_older(DataFormat::Catalog) {

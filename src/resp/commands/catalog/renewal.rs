@@ -55,7 +55,7 @@ fn gossips(shared: &Shared) -> bool {
 /// A report is sent as the notification that the primary copy was written, which older versions
 /// ignore.
 fn report(shared: &Shared, is_urgent: bool) -> News {
-    let report = shared.catalog.lease().report(shared.clock.steady(), is_urgent);
+    let report = shared.catalog.observed_lease().report(shared.clock.steady(), is_urgent);
     let (name, body) = (shared.catalog.primary[..].into(), encode(&report).into());
     News { topic: Topic::Written, name, body }
 }

@@ -4,6 +4,7 @@
 
 #![allow(clippy::print_stdout, reason = "a failure needs its case")]
 
+mod catalog;
 mod features;
 mod large_values;
 mod outages;
