@@ -2,7 +2,7 @@
 
 use crate::{
     ring_changes::{change, check_keys, join, refused, started, status, write_keys},
-    support::until,
+    support::{LocalNodes, until},
 };
 use std::fs;
 
@@ -48,6 +48,38 @@ fn an_emptied_node_may_start_before_its_peers() {
     nodes.wait_in_sync();
     nodes.kill("2");
     check_keys(&nodes, "1", 0);
+}
+
+/// Node 2 enters the ring map through the client port, and votes, but completes no handshake.
+fn join_with_wrong_secret() -> (LocalNodes, String) {
+    let mut nodes = started(&["1"], "replicas = 1");
+    until("the founding", || nodes.get("1", "/status").contains("\"founding\":\""));
+    let options = format!("--join {}", nodes.new_addresses("2"));
+    let mut command = nodes.command(&format!("node 2 {options}"));
+    nodes.spawn("2", command.env("DYNAMO_SECRET", "not the secret of the cluster"));
+    nodes.await_log("2", "now votes");
+    nodes.kill("2");
+    (nodes, options)
+}
+
+fn await_founding_of_newcomer(nodes: &LocalNodes) {
+    until("the newcomer has the id", || nodes.get("2", "/status").contains("\"founding\":\""));
+    nodes.wait_in_sync();
+}
+
+#[test]
+fn a_node_that_has_joined_with_a_wrong_secret_is_accepted_with_the_right_one() {
+    let (mut nodes, options) = join_with_wrong_secret();
+    nodes.start_with("2", &options);
+    await_founding_of_newcomer(&nodes);
+}
+
+#[test]
+#[ignore = "long tier"]
+fn a_node_that_has_met_no_peer_is_accepted_at_another_address() {
+    let (mut nodes, _) = join_with_wrong_secret();
+    join(&mut nodes, "2");
+    await_founding_of_newcomer(&nodes);
 }
 
 #[test]

@@ -1,6 +1,9 @@
 //! Dispatcher: routes each message from a peer to the local actor that handles it.
 
-use super::{addresses::Addresses, claims::ClaimCheck};
+use super::{
+    addresses::Addresses,
+    claims::{ClaimCheck, own_claim},
+};
 use crate::{
     bridge::{
         Inbound, PeerIdentity,
@@ -191,7 +194,8 @@ impl Inbound for Dispatcher {
     }
 
     fn claim(&self, peer: PeerIdentity) -> FoundingClaim {
-        self.identity().claim(peer.id, peer.store)
+        let ring = self.ring.get();
+        own_claim(&self.identity(), &ring, peer)
     }
 
     fn check_claims(&self, peer: PeerIdentity, claims: Claims) -> Result<(), Refusal> {

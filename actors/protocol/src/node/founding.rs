@@ -7,7 +7,7 @@
 //! The node with the lowest id chooses the founding id, once every peer has stated that it has
 //! none. A cluster of an earlier release gets its id in the same way, when its upgrade is complete.
 
-use crate::ring::{NodeId, Ring};
+use crate::ring::{NodeId, Ring, map::NodeState};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -50,6 +50,18 @@ impl FoundingClaim {
         loss_notice: None,
         relayed: [None; 6],
     };
+
+    /// Also vouches for a newcomer whose store the sender's ring map names. A newcomer enters the
+    /// map through a client port, so it may vote before its first handshake gives it the id.
+    ///
+    /// Only the map of a voter counts, because an empty node may have that of another founding.
+    #[must_use]
+    pub fn with_map(self, ring: &Ring, is_voter: bool, peer: NodeId, store: u64) -> FoundingClaim {
+        let newcomer = ring.node(peer).filter(|node| node.state == NodeState::Joined);
+        // A map has 0 for an unknown store.
+        let is_named = store != 0 && newcomer.is_some_and(|node| node.store == store);
+        FoundingClaim { knows_store: self.knows_store || (is_voter && is_named), ..self }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -157,6 +169,31 @@ mod tests {
             let other =
                 FoundingClaim { founding: other, knows_store: true, ..FoundingClaim::default() };
             assert_eq!([judge(one, other), judge(other, one)], expected, "{one:?} {other:?}");
+        }
+    }
+
+    #[test]
+    fn the_map_of_a_voter_vouches_only_for_the_store_of_a_newcomer() {
+        use crate::ring::map::RingNode;
+        let mut map = Ring::new([NodeId(1)], 1).map().successor();
+        map.nodes[0].store = 11;
+        let newcomer = RingNode::new(NodeId(2));
+        map.nodes.push(RingNode { store: 22, index: 1, state: NodeState::Joined, ..newcomer });
+        map.nodes.sort_by_key(|node| node.id.position());
+        let ring = Ring::of(map).unwrap();
+        let own = FoundingClaim { founding: Id(1), ..FoundingClaim::default() };
+        // Whether the sender votes, the peer with its store and founding, and the verdict.
+        for case @ (is_voter, peer, store, founding, expected) in [
+            (true, 2, 22, Unknown, Accept),
+            (false, 2, 22, Unknown, Refuse),
+            (true, 2, 22, Id(2), Refuse),
+            (true, 2, 23, Unknown, Refuse),
+            (true, 3, 22, Unknown, Refuse),
+            (true, 1, 11, Unknown, Refuse),
+        ] {
+            let theirs = FoundingClaim { founding, ..FoundingClaim::default() };
+            let verdict = judge(own.with_map(&ring, is_voter, NodeId(peer), store), theirs);
+            assert_eq!(verdict, expected, "{case:?}");
         }
     }
 
