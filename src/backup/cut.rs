@@ -5,12 +5,13 @@ use crate::{
     common::out,
     config::{Cluster, Node},
     local::{
-        client::{Client, Reply},
+        client::{Client, Reply, ring::connect_within},
         failure::Failure,
     },
 };
 use futures::future::join_all;
 use simpledynamo_actors::{backup::KeptSnapshot, common::clock::Clock, settings::KEY_BYTES_MAX};
+use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_protocol::{
     backup::{
         Cut, CutError, CutGap, CutReader, HOLD_INTERVAL, RING_MAPS, SNAPSHOTS_MAX, SnapshotNodes,
@@ -126,6 +127,7 @@ impl<'a> ClusterSnapshot<'a> {
         let probe = SnapshotRequest::Take(vec![RING_MAPS]);
         let probes = self.cluster.nodes.iter().map(|it| self.call(it.id, &probe, CONTROL_TIMEOUT));
         let (mut nodes, mut why) = (Vec::new(), String::new());
+        let mut is_unconfirmed = false;
         for (Node { id, client, .. }, reply) in
             self.cluster.nodes.iter().zip(join_all(probes).await)
         {
@@ -137,13 +139,23 @@ impl<'a> ClusterSnapshot<'a> {
                 Err(CallError::Refused(text)) if text.starts_with("NOPERM") => {
                     return Ok(Err("the user `default` may not run DYNAMO SNAPSHOT".to_owned()));
                 }
-                Err(CallError::Refused(text)) => why = format!("{client}: {text}"),
+                Err(CallError::Refused(text)) => {
+                    is_unconfirmed |= ErrorCode::NoQuorum.matches(&text);
+                    why = format!("{client}: {text}");
+                }
                 Err(CallError::Unreachable(error)) => why = format!("{client}: {error}"),
             }
         }
         if nodes.is_empty() && ["NOAUTH", "WRONGPASS"].iter().any(|code| why.contains(code)) {
             let hint = "set the password in DYNAMO_PASSWORD or in `password`";
             return Err(Failure::new(format!("authentication failed; {hint} ({why})")));
+        }
+        if nodes.is_empty() && is_unconfirmed && matches!(self.scope, BackupScope::Partial) {
+            return Err(Failure::new(
+                "a node without a quorum cannot confirm its users, and serves only the operator: \
+                 run the command as the node's user and name its directory with --data-dir, or \
+                 set `password` in cluster.toml and reload the node",
+            ));
         }
         if nodes.is_empty() {
             return Err(Failure::new(format!("a part of the ring cannot be read; {why}")));
@@ -216,8 +228,7 @@ impl<'a> ClusterSnapshot<'a> {
             Some(client) => client,
             None => {
                 let node = self.cluster.node(id).map_err(|it| io::Error::other(it.to_string()))?;
-                let password = self.cluster.password.as_ref().map(|it| it.0.as_str());
-                Client::connect_within(node, password, CONTROL_TIMEOUT).await?
+                connect_within(self.cluster, node, CONTROL_TIMEOUT).await?
             }
         };
         let reply = client.call(command, limit).await;

@@ -2,7 +2,7 @@
 
 use super::{ATTEMPTS_MAX, RETRY_DELAY, call_until_admitted, is_transient, reply_timeout};
 use crate::{
-    client::CONNECT_TIMEOUT,
+    client::{CONNECT_TIMEOUT, ring::connect_within},
     config::{Cluster, Node},
     local::{
         client::{Client, Reply},
@@ -66,8 +66,7 @@ impl<'a> ReplicaClients<'a> {
         let client = match self.clients.entry(node.id) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
-                let password = self.cluster.password.as_ref().map(|it| it.0.as_str());
-                entry.insert(Client::connect_within(node, password, connect_limit).await?)
+                entry.insert(connect_within(self.cluster, node, connect_limit).await?)
             }
         };
         call_until_admitted(client, command, reply_timeout(self.cluster)).await

@@ -61,7 +61,7 @@ pub(super) struct BackupArguments {
     no_snapshot: bool,
     /// Also read the keys that have no quorum, and say which are missing or possibly stale.
     #[arg(long, conflicts_with = "no_snapshot")]
-    partial: bool,
+    pub(super) partial: bool,
     /// Read a store.kept-N, or the directory of a removed node, instead of the cluster.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["no_snapshot", "partial"])]
     from: Option<PathBuf>,

@@ -267,6 +267,12 @@ impl Command {
         )
     }
 
+    /// Whether the subcommand only reads, and must work at a node without a quorum.
+    fn uses_cookies(&self) -> bool {
+        matches!(self, Command::Backup(it) if it.partial)
+            || matches!(self, Command::Ring(it) if it.only_reads())
+    }
+
     fn needs_one_node(&self) -> bool {
         matches!(self, Command::Call(_) | Command::Del(_) | Command::Get(_) | Command::Set(_))
     }
@@ -357,6 +363,9 @@ fn run(program: Joining) -> Result<(), Failure> {
                 }
                 (cluster, _) => cluster?,
             };
+            if command.uses_cookies() {
+                cluster = cluster.with_cookies(&paths.data_dir);
+            }
             let tolerates_some = command.needs_one_node() || command.ignores_foreign_nodes();
             if tolerates_some || command.needs_all_nodes() {
                 let current = async {

@@ -21,6 +21,7 @@ mod announce;
 pub mod catalog;
 pub mod client;
 pub mod common;
+pub mod cookie;
 mod deserialize;
 mod error;
 mod file;
@@ -138,6 +139,8 @@ impl Node {
 pub struct Cluster {
     /// Replaces `password` for a program that is only a client.
     pub login: Option<Login>,
+    /// The nodes' [cookies](Cluster::with_cookies), which a client tries before `password`.
+    cookies: BTreeMap<NodeId, Secret>,
     /// The path of the configuration file, for error messages.
     pub file: PathBuf,
     /// The master name for Sentinel clients.

@@ -64,6 +64,7 @@ fn shipped_file_is_the_defaults() {
         tables: nodes.iter().map(Node::described).collect(),
         nodes,
         login: None,
+        cookies: Default::default(),
         map: None,
         announced: Vec::new(),
         own: None,

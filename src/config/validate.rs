@@ -125,6 +125,7 @@ pub(super) fn cluster(
         sentinels: nodes.iter().filter_map(|node| Some((node.id, node.sentinel?))).collect(),
         nodes,
         login: None,
+        cookies: Default::default(),
         map: None,
         own: None,
         replication,

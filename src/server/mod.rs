@@ -30,10 +30,11 @@ use crate::{
         pidfile::{ClaimError, PidFile},
         plural::plural,
     },
-    config::{Address, Cluster, ConfigError, Node, node_dir, size},
+    config::{Address, Cluster, ConfigError, Node, cookie, node_dir, size},
     http,
     resp::{self, ClientSettings, FailoverSettings},
     tls::{self, TlsPorts},
+    users::Users,
 };
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use simpledynamo_actors::{
@@ -186,6 +187,9 @@ async fn start_node(
     let (client_tls, http_tls) = acceptors.map(|it| (it.clients, it.http)).unzip();
     let (handle, stopper) = started.map_err(|error| cannot_start(id, &error))?;
     last_run::record(&dir, entities, by);
+    if let Err(error) = renew_cookie(&dir, &users) {
+        log::warn!("cannot write the authentication cookie in {}: {error}", dir.display());
+    }
     let (stop, stopped) = watch::channel(false);
     let (nodes, nodes_rx) = watch::channel(cluster.nodes.clone());
     let announced = watch::Sender::new(cluster.announced_nodes());
@@ -395,6 +399,12 @@ async fn serve(
         () = signals.next() => log::warn!("second signal received: stopping immediately"),
     }
     end
+}
+
+fn renew_cookie(dir: &Path, users: &Users) -> io::Result<()> {
+    let mut random = [0; 16];
+    getrandom::fill(&mut random).map_err(io::Error::other)?;
+    cookie::renew(dir, users, random)
 }
 
 fn cannot_handle_signals(error: io::Error) -> ServeError {

@@ -106,6 +106,40 @@ fn a_change_beside_a_long_silent_node_ends_early_and_is_in_effect_there() {
 }
 
 #[test]
+fn the_tools_for_an_outage_need_no_password_at_a_node_that_cannot_confirm_its_users() {
+    let mut nodes = LocalNodes::configure(&IDS, "");
+    nodes.shorten_deadline();
+    start(&mut nodes);
+    until("the key", || ask(&nodes, "1", "SET k v") == "+OK");
+    until("the local copy", || ask(&nodes, "1", "DYNAMO LOCAL").contains('k'));
+    until("the user", || ask(&nodes, "1", "ACL SETUSER app on >pw") == "+OK");
+    let old_cookie = fs::read_to_string(nodes.path("data/1/cookie")).unwrap_or_default();
+    IDS.into_iter().for_each(|id| nodes.kill(id));
+    nodes.start("1");
+    until("the node has started", || ask(&nodes, "1", "DYNAMO LOCAL").starts_with("-NOQUORUM"));
+
+    let (code, text) = nodes.output("backup some.rdb --partial");
+    assert!(code == 0 && text.contains("1 key in"), "{text}");
+    nodes.run("ring status").unwrap();
+    nodes.run("ring export all.toml").unwrap();
+    // A client that cannot read the node's directory has gained no access.
+    let (code, text) = nodes.output("backup none.rdb --partial --data-dir elsewhere");
+    assert!(code == 1 && text.contains("--data-dir"), "{text}");
+    for guess in ["", &old_cookie] {
+        let reply = nodes.connect("1").try_ask(&["AUTH", "(ring)", guess]).unwrap();
+        assert!(reply.starts_with("-WRONGPASS"), "{reply}");
+    }
+}
+
+#[test]
+fn a_stale_cookie_does_not_prevent_a_partial_backup() {
+    let node = LocalNodes::single("");
+    node.client("1").ok("SET k v");
+    fs::write(node.path("data/1/cookie"), "stale").unwrap();
+    assert!(node.run("backup some.rdb --partial").unwrap().starts_with("1 key in"));
+}
+
+#[test]
 fn the_page_shows_no_password_hash() {
     let mut nodes = LocalNodes::new(&IDS, "quorum");
     start(&mut nodes);

@@ -50,6 +50,12 @@ pub(super) struct RingArguments {
     command: RingCommand,
 }
 
+impl RingArguments {
+    pub(super) fn only_reads(&self) -> bool {
+        matches!(self.command, RingCommand::Status { .. } | RingCommand::Export(_))
+    }
+}
+
 #[derive(Debug, Subcommand)]
 enum RingCommand {
     /// Show the nodes and their shares, the running change, and what it waits for.

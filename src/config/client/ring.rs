@@ -1,7 +1,7 @@
 //! The client side of `DYNAMO RING`: finds the ring map, and requests changes.
 
 use super::{CONNECT_TIMEOUT, Client, Reply};
-use crate::{Cluster, Login, Node, retain_one_founding};
+use crate::{Cluster, Login, Node, retain_one_founding, users::CLUSTER_USER};
 use futures::{StreamExt, stream::FuturesUnordered};
 use serde::de::DeserializeOwned;
 use simpledynamo_actors::messages::{ChangeRing, RingError, RingPlan};
@@ -228,14 +228,19 @@ pub async fn connect(cluster: &Cluster, node: &Node) -> io::Result<Client> {
 }
 
 /// Like [`connect`], with another timeout.
-pub(super) async fn connect_within(
-    cluster: &Cluster,
-    node: &Node,
-    limit: Duration,
-) -> io::Result<Client> {
+pub async fn connect_within(cluster: &Cluster, node: &Node, limit: Duration) -> io::Result<Client> {
     if let Some(Login { user, password }) = &cluster.login {
         let stream = crate::tls::connect(node.tls, node.client);
         return Client::connect_to(stream, Some(user), Some(&password.0), limit).await;
+    }
+    if let Some(cookie) = cluster.cookies.get(&node.id) {
+        let stream = crate::tls::connect(node.tls, node.client);
+        let user = String::from_utf8_lossy(&CLUSTER_USER).into_owned();
+        match Client::connect_to(stream, Some(&user), Some(&cookie.0), limit).await {
+            // The cookie may be that of an earlier process, or of another cluster.
+            Err(error) if error.kind() != io::ErrorKind::TimedOut => {}
+            connected => return connected,
+        }
     }
     let password = cluster.password.as_ref().map(|password| password.0.as_str());
     Client::connect_within(node, password, limit).await

@@ -44,6 +44,8 @@ pub struct Users(Arc<UserTable>);
 struct UserTable {
     /// The cluster passwords, which are also those of `default`. The cluster's tools use the first.
     passwords: Mutex<Vec<Secret>>,
+    /// The [cookie](crate::cookie), a password of `(ring)` while `passwords` is empty.
+    cookie: Mutex<Option<Secret>>,
     file: Option<PathBuf>,
     /// The state of the file when it was last read or written.
     loaded_state: Mutex<Option<file::FileState>>,
@@ -87,6 +89,7 @@ impl Users {
         let passwords = Mutex::new(passwords);
         Users(Arc::new(UserTable {
             passwords,
+            cookie: Mutex::default(),
             file,
             loaded_state: Mutex::default(),
             file_rules: Mutex::default(),
@@ -154,6 +157,15 @@ impl Users {
         self.passwords().iter().fold(false, |is, right| is | right.is(password))
     }
 
+    pub(crate) fn set_cookie(&self, cookie: Secret) {
+        *self.0.cookie.lock().unwrap_or_else(PoisonError::into_inner) = Some(cookie);
+    }
+
+    fn is_cookie(&self, password: &[u8]) -> bool {
+        let cookie = self.0.cookie.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        self.passwords().is_empty() && cookie.is_some_and(|cookie| cookie.is(password))
+    }
+
     pub fn cluster_user(&self) -> Arc<User> {
         Arc::clone(&self.0.cluster_user)
     }
@@ -161,7 +173,8 @@ impl Users {
     /// Authenticates a user. Returns `None` if the password is wrong or the user is disabled.
     pub fn log_in(&self, name: &[u8], password: &[u8]) -> Option<Arc<User>> {
         if name == CLUSTER_USER {
-            return self.is_cluster_password(password).then(|| self.cluster_user());
+            let is_right = self.is_cluster_password(password) || self.is_cookie(password);
+            return is_right.then(|| self.cluster_user());
         }
         let hash = PasswordHash::of(password);
         self.get(name).filter(|user| user.rules().accepts(&hash))
