@@ -4,6 +4,7 @@ use crate::{
     failover::{ask, connect_from},
     support::{LocalNodes, RespConnection, until, until_some},
 };
+use nix::sys::signal::Signal;
 
 const IDS: [&str; 3] = ["1", "2", "3"];
 const ASK: &str = "SENTINEL GET-MASTER-ADDR-BY-NAME mymaster";
@@ -77,6 +78,27 @@ fn subscribers_learn_when_a_node_dies_and_keep_their_master_when_it_returns() {
     for port in [ports[2], ports[survivor]] {
         until("the host moves", || master(hosts[2], port) == Some(third));
     }
+}
+
+#[test]
+fn a_master_that_resumes_after_a_pause_names_its_successor_at_once() {
+    let (nodes, ports, hosts) = start();
+    let third = nodes.client_port("3");
+    let mut client = connect_from(hosts[2], ports[2]);
+    client.ok("PING");
+    nodes.signal("3", Signal::SIGSTOP);
+    let next = until_some("the others to agree", || {
+        let next = master(hosts[2], ports[0]).filter(|port| *port != third);
+        next.filter(|_| master(hosts[2], ports[1]) == next)
+    });
+    client.send(&Vec::from_iter(ASK.split(' '))).unwrap();
+    nodes.signal("3", Signal::SIGCONT);
+    // On a busy host, the node may miss a probe and refuse.
+    let first = client.reply().get(1).and_then(|port| port.parse().ok());
+    assert_eq!(
+        first.unwrap_or_else(|| until_some("an answer", || master(hosts[2], ports[2]))),
+        next
+    );
 }
 
 #[test]

@@ -126,7 +126,7 @@ fn answer(call: &Call<'_>, frame: fn(&Deployment<'_>) -> Frame) -> Result<Action
     let names_master = call.spec.name.contains("master");
     Ok(task(async move {
         let topology = &shared.topology;
-        topology.refresh_masters().await;
+        topology.await_masters().await;
         let master = topology.master_for(&session).ok_or(NO_MASTER)?;
         if names_master {
             topology.note_master_named(&session, &master);

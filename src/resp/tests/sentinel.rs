@@ -1,7 +1,17 @@
 //! `SENTINEL` at one node. `tests/cluster/failover.rs` tests it with peers.
 
-use super::{NodeId, Ring, TestServer, settings};
-use simpledynamo_actors::messages::Phase;
+use super::{FakeNode, NodeId, Ring, TestClient, TestServer, ring, serve, settings};
+use crate::OptionalPorts;
+use simpledynamo_actors::{common::peer_status::PeerStatuses, messages::Phase};
+use simpledynamo_protocol::{
+    message::{
+        RpcId,
+        status::{Condition, DATA_FORMAT, Disk},
+    },
+    node::mismatch::NodeLimits,
+};
+use std::time::Duration;
+use tokio::{net::TcpListener, sync::watch};
 
 const ASK: &str = "SENTINEL GET-MASTER-ADDR-BY-NAME any";
 const ADDRESS: &str = "*2\r\n$9\r\n127.0.0.1\r\n$5\r\n11108\r\n";
@@ -41,6 +51,50 @@ async fn node_that_has_never_heard_its_peers_refuses_and_closes() {
     let mut client = server.connect().await;
     assert!(client.ask(ASK).await.starts_with("-NOQUORUM this node is cut off"));
     assert_eq!(client.read_to_close().await, "");
+}
+
+/// Lets all peers answer the status polls, until the test ends.
+async fn answer_polls(peers: PeerStatuses) {
+    let status = Condition {
+        rpc: RpcId { incarnation: 1, caller: 0, n: 0 },
+        wall: 0,
+        steady: 0,
+        store: 1,
+        incarnation: 1,
+        commits: 0,
+        disk: Disk::Ample,
+        disk_free: 0,
+        value_bytes: 1,
+        key_bytes: 1,
+        frame_bytes: 1,
+        tombstone_grace: 1,
+        ready: true,
+        in_sync: true,
+        data_format: DATA_FORMAT,
+        version: String::new(),
+    };
+    let mut polls = tokio::time::interval(Duration::from_millis(10));
+    loop {
+        for peer in ring().nodes().skip(1) {
+            peers.note(peer, status.clone(), None, NodeLimits::of(&status));
+        }
+        polls.tick().await;
+    }
+}
+
+#[actix::test]
+async fn settling_sentinel_answers_after_its_wait_for_reports() {
+    let (node, _state) = FakeNode::start(ring());
+    tokio::task::spawn_local(answer_polls(node.peers.clone()));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let sentinel = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = sentinel.local_addr().unwrap();
+    let ports = OptionalPorts { sentinel: Some(sentinel), cluster: None };
+    let (_stop, stopped) = watch::channel(false);
+    tokio::task::spawn_local(serve(listener, ports, node, settings(), stopped));
+    let mut client = TestClient::connect(address).await;
+    let reply = client.ask("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster").await;
+    assert!(reply.starts_with("*2\r\n"), "{reply}");
 }
 
 /// The usual health check of HAProxy. A backend for reads would expect `role:slave`.

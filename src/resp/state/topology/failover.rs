@@ -96,6 +96,7 @@ impl Topology {
         let mut ticks_cut_off: Option<u32> = None;
         loop {
             tokio::time::sleep(TICK).await;
+            self.notice_stall();
             for peer in self.peer_ids() {
                 if let Some(status) = self.node.peers.of(peer) {
                     self.reachability.borrow_mut().tick(peer, status.heard);

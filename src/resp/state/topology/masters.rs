@@ -13,10 +13,13 @@ use simpledynamo_protocol::{
     message::{DataFormat, Referral, Returns},
     ring::NodeId,
 };
-use std::{cmp::Reverse, net::IpAddr};
+use std::{cmp::Reverse, net::IpAddr, time::Duration};
+use tokio::time::Instant;
 
-/// After its start or a partition, a node waits this many ticks for its last peers to answer.
+/// After its start, a stall or a partition, a node waits this many ticks for its last peers.
 const SETTLING_TICKS: u32 = 15;
+/// The shortest stall for which a peer can miss this node: 1.7 s, less the time between two polls.
+const STALL: Duration = Duration::from_millis(700);
 /// A node that is first seen within this many ticks has started with the others, and not returned.
 const STARTING_TICKS: u32 = 100;
 /// An unchanged report is repeated after this many ticks.
@@ -52,7 +55,7 @@ fn master_of(
 impl Topology {
     /// Beside an older release, all Sentinels use its rule: the first live node by the hash.
     fn uses_seniority(&self) -> bool {
-        !self.node.peers.has_older(DataFormat::Seniority)
+        self.seniority.borrow().is_in_use(&self.node.peers)
     }
 
     fn all_nodes(&self) -> Vec<NodeId> {
@@ -63,21 +66,34 @@ impl Topology {
         self.seniority.borrow_mut().merge(sentinel, report);
     }
 
+    /// Makes this node settle again if it has stalled. A query can run before the first tick after
+    /// a stall, so both call this.
+    pub(super) fn notice_stall(&self) {
+        if self.last_active.replace(Instant::now()).elapsed() >= STALL {
+            self.ticks_connected.set(0);
+            self.seniority.borrow_mut().resume();
+        }
+    }
+
+    /// A node that has returned would name itself, until it learns of its absence.
+    fn is_settling(&self) -> bool {
+        let lacks_report = |peer: &Node| {
+            peer.sentinel.is_some()
+                && !self.node.peers.has_older(DataFormat::Seniority)
+                && !self.seniority.borrow().has_report(peer.id)
+        };
+        let is_awaited = |peer: &Node| self.reachable(peer.id).is_none() || lacks_report(peer);
+        self.ticks_connected.get() < SETTLING_TICKS
+            && self.advertised_peers().iter().any(is_awaited)
+    }
+
     /// Returns the reachable, voting nodes. A missed probe does not count, because a switch makes
     /// clients drop their commands in flight.
     fn live_nodes(&self) -> Vec<Node> {
-        let mut nodes = self.advertised_peers();
-        // A node that has returned would otherwise name itself, until it learns of its absence.
-        let lacks_report = |peer: &Node| {
-            peer.sentinel.is_some()
-                && self.uses_seniority()
-                && !self.seniority.borrow().has_report(peer.id)
-        };
-        let is_settling = self.ticks_connected.get() < SETTLING_TICKS
-            && nodes.iter().any(|peer| self.reachable(peer.id).is_none() || lacks_report(peer));
-        if is_settling || self.is_cut_off() || self.is_drained() {
+        if self.is_settling() || self.is_cut_off() || self.is_drained() {
             return Vec::new();
         }
+        let mut nodes = self.advertised_peers();
         nodes.retain(|peer| self.reachable(peer.id).is_some_and(|it| it.status.ready));
         nodes.extend(self.votes.get().then_some(self.settings.own));
         nodes
@@ -85,49 +101,75 @@ impl Topology {
 
     /// Follows the live nodes, if a majority answers a probe. A node that is losing its peers one
     /// by one would otherwise call their clients to itself.
-    pub(crate) async fn refresh_masters(&self) {
+    async fn refresh_masters(&self) {
         self.refresh_votes().await;
-        if self.live_nodes() != *self.masters.borrow() {
+        self.notice_stall();
+        if self.live_nodes() != *self.live.borrow() {
             self.probe_peers().await;
-            self.masters.replace(if self.is_in_minority() {
-                Vec::new()
-            } else {
-                self.live_nodes()
-            });
+            self.notice_stall();
+            self.live.replace(if self.is_in_minority() { Vec::new() } else { self.live_nodes() });
         }
         self.update_seniority();
     }
 
+    /// Refreshes the masters for a query, and waits while this node is settling. The wait has its
+    /// own limit, because each further stall or partition restarts the settling.
+    pub(crate) async fn await_masters(&self) {
+        self.refresh_masters().await;
+        for _ in 0..2 * SETTLING_TICKS {
+            if !self.is_settling() || self.is_cut_off() || self.is_drained() {
+                return;
+            }
+            tokio::time::sleep(TICK).await;
+            self.refresh_masters().await;
+        }
+    }
+
     fn update_seniority(&self) {
-        let masters = self.masters.borrow();
+        let live = self.live.borrow();
         if self.is_cut_off() || !self.uses_seniority() {
             return self.seniority.borrow_mut().cut_off();
-        } else if masters.is_empty() {
+        } else if live.is_empty() {
             return;
         }
-        let sentinels = masters.iter().filter(|node| node.sentinel.is_some());
         self.seniority.borrow_mut().observe(&View {
             me: self.me,
             all: self.all_nodes(),
-            live: masters.iter().map(|node| node.id).collect(),
-            sentinels: sentinels.map(|node| node.id).collect(),
+            live: live.iter().map(|node| node.id).collect(),
             is_starting: self.ticks_connected.get() < STARTING_TICKS,
         });
     }
 
-    /// Sends the report to the reachable Sentinels, unless they have got it as `last`.
+    /// Returns the nodes that the Sentinel port may name.
+    fn masters(&self) -> Vec<Node> {
+        let mut nodes = self.live.borrow().clone();
+        if !nodes.is_empty() {
+            let mut missed = self.advertised_peers();
+            missed.retain(|peer| nodes.iter().all(|live| live.id != peer.id));
+            nodes.extend(missed.iter().filter(|it| self.seniority.borrow().is_eligible(it.id)));
+        }
+        nodes
+    }
+
+    /// Sends the report to the reachable Sentinels, unless they have got it as `last`. A node that is
+    /// cut off misses no peer, and its vote would keep a dead master.
     fn report_returns(&self, last: &mut Option<(Vec<NodeId>, Returns)>) {
+        if self.is_cut_off() || !self.uses_seniority() {
+            *last = None;
+            return;
+        }
         let mut peers = self.advertised_peers();
         peers.retain(|peer| peer.sentinel.is_some() && self.reachable(peer.id).is_some());
         let next = (Vec::from_iter(peers.iter().map(|it| it.id)), self.seniority.borrow().report());
-        if self.uses_seniority() && last.as_ref() != Some(&next) {
+        if last.as_ref() != Some(&next) {
             let (peers, report) = last.insert(next).clone();
             self.node.clients.send.do_send(SendToPeers(peers, report.into()));
         }
     }
 
     pub(crate) fn master_for(&self, session: &Session) -> Option<Node> {
-        let (masters, seniority) = (self.masters.borrow(), self.seniority.borrow());
+        let masters = self.masters();
+        let seniority = self.seniority.borrow();
         let live = |id| masters.iter().find(|node| node.id == id).copied();
         let number =
             |id| live(id).map(|_| if self.uses_seniority() { seniority.number(id) } else { 0 });
@@ -152,10 +194,11 @@ impl Topology {
         let mut reported = None;
         for tick in (0..REPORT_TICKS).cycle() {
             tokio::time::sleep(TICK).await;
+            self.seniority.borrow_mut().tick();
             self.refresh_masters().await;
             reported.take_if(|_| tick == 0);
             self.report_returns(&mut reported);
-            let masters = self.masters.borrow();
+            let masters = self.masters();
             if masters.is_empty() {
                 continue;
             }
@@ -165,7 +208,7 @@ impl Topology {
                     self.publish_master(session, lost);
                 }
             }
-            before.clone_from(&masters);
+            before = masters;
         }
     }
 

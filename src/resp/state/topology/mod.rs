@@ -39,10 +39,12 @@ pub(crate) struct Topology {
     reachability: RefCell<Reachability>,
     /// For how many ticks a cut-off node closes the connections of each Sentinel client's host.
     sentinel_hosts: RefCell<BTreeMap<IpAddr, u32>>,
-    /// The ticks since this node has started or was cut off.
+    /// The ticks since this node has started, has stalled or was cut off.
     ticks_connected: Cell<u32>,
-    /// The nodes that the Sentinel port may name. Empty while this node cannot judge its peers.
-    masters: RefCell<Vec<Node>>,
+    /// When this node has last looked for a stall.
+    last_active: Cell<Instant>,
+    /// The live nodes for the Sentinel port. Empty while this node cannot judge its peers.
+    live: RefCell<Vec<Node>>,
     seniority: RefCell<Seniority>,
     /// The primaries and all nodes of the slot map that each client host has read last, at any node.
     host_maps: RefCell<BTreeMap<IpAddr, [Vec<NodeId>; 2]>>,
@@ -72,7 +74,8 @@ impl Topology {
             reachability,
             sentinel_hosts,
             ticks_connected: Cell::default(),
-            masters: RefCell::default(),
+            last_active: Cell::new(Instant::now()),
+            live: RefCell::default(),
             seniority: RefCell::default(),
             host_maps: RefCell::default(),
             votes,

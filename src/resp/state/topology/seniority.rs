@@ -2,19 +2,38 @@
 //!
 //! A node that most Sentinels have missed gets a number above all others once any of them sees it
 //! again. Numbers only grow, so the Sentinels converge on the highest that each has given.
+//!
+//! As in Redis Sentinel, a node that this Sentinel misses is *subjectively down*, and it is
+//! *objectively down* once most Sentinels miss it. Only the latter moves a client.
 
-use simpledynamo_protocol::{message::Returns, ring::NodeId};
+use simpledynamo_actors::common::peer_status::PeerStatuses;
+use simpledynamo_protocol::{
+    message::{DataFormat, Returns},
+    ring::NodeId,
+};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// A Sentinel repeats its report every second, and has no vote after this many ticks without one.
+const REPORT_LIFETIME_TICKS: u32 = 30;
+/// For this many ticks after a stall, a report may be an old one from a socket's buffer.
+const BUFFERED_TICKS: u32 = 3;
 
 #[derive(Default)]
 pub(super) struct Seniority {
     /// A node that has never returned has no entry.
     numbers: BTreeMap<NodeId, u64>,
     absent: BTreeSet<NodeId>,
+    /// The objectively down nodes, each with its number when it went down.
+    down: BTreeMap<NodeId, u64>,
+    /// The live nodes, and those that are only subjectively down since they were live.
+    eligible: BTreeSet<NodeId>,
     /// The nodes that were ever live, as far as this Sentinel knows.
     known: BTreeSet<NodeId>,
-    /// The last report of each other Sentinel.
-    reports: BTreeMap<NodeId, Returns>,
+    /// The last report of each other Sentinel, and its age in ticks.
+    reports: BTreeMap<NodeId, (Returns, u32)>,
+    /// The remaining [`BUFFERED_TICKS`].
+    buffered_ticks: u32,
+    was_reported_to: bool,
 }
 
 /// The nodes as one Sentinel sees them.
@@ -22,8 +41,6 @@ pub(super) struct View {
     pub(super) me: NodeId,
     pub(super) all: Vec<NodeId>,
     pub(super) live: Vec<NodeId>,
-    /// The live nodes with a Sentinel port.
-    pub(super) sentinels: Vec<NodeId>,
     /// Whether the other nodes may be starting together with this one.
     pub(super) is_starting: bool,
 }
@@ -33,6 +50,18 @@ fn number_in(report: &Returns, node: NodeId) -> u64 {
 }
 
 impl Seniority {
+    /// Whether the Sentinels use seniority, instead of the rule of older releases. A node that has
+    /// started since an older one died has no status of it, and must not take that for an upgrade.
+    /// A report shows that its sender has seen all nodes upgraded.
+    pub(super) fn is_in_use(&self, peers: &PeerStatuses) -> bool {
+        peers.all_read_now(DataFormat::Seniority)
+            || self.was_reported_to && !peers.has_older(DataFormat::Seniority)
+    }
+
+    pub(super) fn is_eligible(&self, node: NodeId) -> bool {
+        self.eligible.contains(&node)
+    }
+
     /// A lower number is senior.
     pub(super) fn number(&self, node: NodeId) -> u64 {
         self.numbers.get(&node).copied().unwrap_or(0)
@@ -56,37 +85,72 @@ impl Seniority {
             }
         }
         self.known.extend(&report.absent);
-        self.reports.insert(sentinel, report);
+        self.was_reported_to = true;
+        if self.buffered_ticks == 0 {
+            self.reports.insert(sentinel, (report, 0));
+        }
+    }
+
+    pub(super) fn tick(&mut self) {
+        self.buffered_ticks = self.buffered_ticks.saturating_sub(1);
+        self.reports.retain(|_, (_, age)| {
+            *age += 1;
+            *age < REPORT_LIFETIME_TICKS
+        });
+    }
+
+    /// Forgets the reports, because their senders may have missed this node since.
+    pub(super) fn resume(&mut self) {
+        self.reports.clear();
+        self.buffered_ticks = BUFFERED_TICKS;
     }
 
     /// Forgets the absences, because this node could not judge its peers.
     pub(super) fn cut_off(&mut self) {
         self.absent.clear();
+        self.down.clear();
+        self.eligible.clear();
         self.reports.clear();
     }
 
     pub(super) fn observe(&mut self, view: &View) {
         self.numbers.retain(|node, _| view.all.contains(node));
         self.reports.retain(|node, _| view.all.contains(node));
-        let returned = Vec::from_iter(view.live.iter().filter(|it| self.was_missed(view, **it)));
+        // The other Sentinels may have withdrawn their reports before they got this one's.
+        let was_down = |node: &NodeId| self.down.get(node) == Some(&self.number(*node));
+        let returned = view.live.iter().filter(|it| was_down(it) || self.was_missed(view, **it));
+        let returned = Vec::from_iter(returned);
         let next = self.numbers.values().max().map_or(1, |last| last.saturating_add(1));
         self.numbers.extend(returned.into_iter().map(|node| (*node, next)));
         self.known.extend(&view.live);
         let counts = |node: &NodeId| !view.is_starting || self.known.contains(node);
         self.absent =
             view.all.iter().copied().filter(|it| !view.live.contains(it) && counts(it)).collect();
+
+        self.down.retain(|node, _| self.absent.contains(node));
+        for &node in &self.absent {
+            if !self.down.contains_key(&node) && self.was_missed(view, node) {
+                self.down.insert(node, self.number(node));
+            }
+        }
+        self.eligible.retain(|node| self.absent.contains(node) && !self.down.contains_key(node));
+        self.eligible.extend(&view.live);
+        debug_assert!(self.down.keys().all(|node| !self.eligible.contains(node)));
     }
 
     /// Whether most other Sentinels have missed a node since its last return. One failed link must
-    /// not take the clients from a healthy master.
+    /// not take the clients from a healthy master. The live Sentinels that report have a vote,
+    /// except those that were absent together with the node, and thus could not miss it.
     fn was_missed(&self, view: &View, node: NodeId) -> bool {
-        let has_missed = |sentinel: &&NodeId| match self.reports.get(sentinel) {
-            _ if **sentinel == view.me => self.absent.contains(&node),
-            Some(it) => it.absent.contains(&node) && number_in(it, node) == self.number(node),
-            None => false,
-        };
-        let others = view.sentinels.iter().filter(|sentinel| **sentinel != node);
-        2 * others.clone().filter(has_missed).count() > others.count()
+        let own = self.report();
+        let reports = self.reports.iter().map(|(sentinel, (report, _))| (*sentinel, report));
+        let voters = reports.chain([(view.me, &own)]);
+        let voters = voters.filter(|(voter, _)| *voter != node && view.live.contains(voter));
+        let (missing, others): (Vec<_>, Vec<_>) = voters.partition(|(_, report)| {
+            report.absent.contains(&node) && number_in(report, node) == self.number(node)
+        });
+        let was_present = |voter| missing.iter().all(|(_, report)| !report.absent.contains(voter));
+        missing.len() > others.iter().filter(|(voter, _)| was_present(voter)).count()
     }
 }
 
@@ -94,16 +158,23 @@ impl Seniority {
 mod tests {
     use super::*;
 
+    fn view(me: u32, absent: &[u32]) -> View {
+        let all = Vec::from_iter((0..5).map(NodeId));
+        let live = Vec::from_iter(all.iter().copied().filter(|it| !absent.contains(&it.0)));
+        View { me: NodeId(me), all, live, is_starting: false }
+    }
+
+    fn missing(absent: &[u32]) -> Returns {
+        Returns { numbers: Vec::new(), absent: absent.iter().copied().map(NodeId).collect() }
+    }
+
     /// Five Sentinels, which all hear each other's reports.
     #[derive(Default)]
     struct Sentinels([Seniority; 5]);
 
     impl Sentinels {
         fn observe(&mut self, me: u32, absent: &[u32], is_starting: bool) {
-            let all = Vec::from_iter((0..5).map(NodeId));
-            let live = Vec::from_iter(all.iter().copied().filter(|it| !absent.contains(&it.0)));
-            let view = View { me: NodeId(me), all, sentinels: live.clone(), live, is_starting };
-            self.0[me as usize].observe(&view);
+            self.0[me as usize].observe(&View { is_starting, ..view(me, absent) });
             let report = self.0[me as usize].report();
             for other in (0..5).filter(|it| *it != me && !absent.contains(it)) {
                 self.0[other as usize].merge(NodeId(me), report.clone());
@@ -156,5 +227,78 @@ mod tests {
         t.observe(1, &[0], false);
         t.all_observe(&[]);
         assert_eq!(t.agreed(), [0; 5]);
+    }
+
+    #[test]
+    fn a_node_stays_eligible_until_most_sentinels_miss_it() {
+        let mut t = Sentinels::default();
+        t.all_observe(&[]);
+        for me in 0..2 {
+            t.observe(me, &[4], false);
+            assert!(t.0[me as usize].is_eligible(NodeId(4)));
+        }
+        t.all_observe(&[]);
+        assert_eq!(t.agreed(), [0; 5]);
+        t.all_observe(&[4]);
+        t.all_observe(&[4]);
+        assert!(t.0[..4].iter().all(|it| !it.is_eligible(NodeId(4))));
+    }
+
+    #[test]
+    fn an_objectively_down_node_returns_as_junior_although_the_reports_were_withdrawn() {
+        let mut sentinel = Seniority::default();
+        for absent in [&[][..], &[4], &[]] {
+            (1..4).for_each(|other| sentinel.merge(NodeId(other), missing(absent)));
+            sentinel.observe(&view(0, absent));
+        }
+        assert_eq!(sentinel.number(NodeId(4)), 1);
+    }
+
+    #[test]
+    fn a_sentinel_that_no_longer_reports_cannot_keep_a_dead_master() {
+        let mut sentinel = Seniority::default();
+        sentinel.merge(NodeId(1), missing(&[]));
+        sentinel.observe(&view(0, &[]));
+        for _ in 0..REPORT_LIFETIME_TICKS {
+            sentinel.observe(&view(0, &[4]));
+            assert!(sentinel.is_eligible(NodeId(4)));
+            sentinel.tick();
+        }
+        sentinel.observe(&view(0, &[4]));
+        assert!(!sentinel.is_eligible(NodeId(4)));
+    }
+
+    #[test]
+    fn two_of_three_sentinels_that_return_together_both_become_junior() {
+        let mut returned = Seniority::default();
+        returned.merge(NodeId(0), missing(&[1, 2]));
+        returned.merge(NodeId(2), missing(&[]));
+        returned.observe(&View { is_starting: true, ..view(1, &[]) });
+        assert_eq!([0, 1, 2].map(|id| returned.number(NodeId(id))), [0, 1, 1]);
+    }
+
+    #[test]
+    fn reports_that_were_buffered_during_a_stall_do_not_count() {
+        let mut sentinel = Seniority::default();
+        sentinel.merge(NodeId(1), missing(&[]));
+        sentinel.resume();
+        for _ in 0..BUFFERED_TICKS {
+            sentinel.merge(NodeId(1), missing(&[]));
+            assert!(!sentinel.has_report(NodeId(1)));
+            sentinel.tick();
+        }
+        sentinel.merge(NodeId(1), missing(&[0]));
+        assert!(sentinel.has_report(NodeId(1)));
+    }
+
+    #[test]
+    fn a_peer_without_a_status_may_be_of_an_older_release() {
+        let peers = PeerStatuses::default();
+        let mut informed = Seniority::default();
+        informed.merge(NodeId(1), missing(&[]));
+        assert!(informed.is_in_use(&peers));
+        assert!(!Seniority::default().is_in_use(&peers));
+        peers.allow(DataFormat::Seniority);
+        assert!(Seniority::default().is_in_use(&peers));
     }
 }
