@@ -82,6 +82,60 @@ fn a_node_that_has_met_no_peer_is_accepted_at_another_address() {
     await_founding_of_newcomer(&nodes);
 }
 
+/// Returns an `identity.toml` as a release without founding ids leaves it, with a valid CRC-32.
+fn without_founding_id(file: &str) -> String {
+    let (heading, rest) = file.split_once("# check ").unwrap();
+    let lines = rest.split_inclusive('\n').skip(1);
+    let body = String::from_iter(lines.filter(|line| !line.starts_with("id = ")));
+    let shift = |crc: u32, _| (crc >> 1) ^ ((crc & 1) * 0xedb8_8320);
+    let crc = !body.bytes().fold(u32::MAX, |crc, byte| (0..8).fold(crc ^ u32::from(byte), shift));
+    format!("{heading}# check {crc:08x}\n{body}")
+}
+
+#[test]
+fn a_newcomer_that_has_voted_forgets_an_old_volume() {
+    fn identity(nodes: &LocalNodes, dir: &str) -> String {
+        fs::read_to_string(nodes.path(&format!("{dir}/identity.toml"))).unwrap_or_default()
+    }
+    fn await_identity(nodes: &LocalNodes, dir: &str, text: &str) {
+        until(&format!("{dir} has stored {text:?}"), || identity(nodes, dir).contains(text));
+    }
+    fn start_with_wrong_secret(nodes: &mut LocalNodes, id: &'static str, options: &str) {
+        let mut command = nodes.command(&format!("node {id} {options}"));
+        nodes.spawn(id, command.env("DYNAMO_SECRET", "not the secret of the cluster"));
+    }
+    const FOUNDING_ID: &str = "\nid = ";
+    let mut nodes = started(&["1", "3"], "replicas = 1");
+    let options = format!("--join {}", nodes.new_addresses("2"));
+    let join_without_handshake = |nodes: &mut LocalNodes| {
+        ["data/1", "data/3"].iter().for_each(|dir| await_identity(nodes, dir, FOUNDING_ID));
+        nodes.wait_in_sync();
+        start_with_wrong_secret(nodes, "2", &options);
+        await_identity(nodes, "data/2", "\nmember = true");
+        ["data/1", "data/3"].iter().for_each(|dir| await_identity(nodes, dir, "\nring = "));
+        ["1", "3"].iter().for_each(|id| nodes.kill(id));
+    };
+    // The old volume has no founding id, and its ring has a node 2.
+    join_without_handshake(&mut nodes);
+    nodes.kill("2");
+    fs::rename(nodes.path("data"), nodes.path("before")).unwrap();
+    let old = without_founding_id(&identity(&nodes, "before/3"));
+    fs::write(nodes.path("before/3/identity.toml"), &old).unwrap();
+    let old_store = old.lines().find_map(|line| line.strip_prefix("store = ")).unwrap();
+
+    ["1", "3"].iter().for_each(|id| nodes.start(id));
+    join_without_handshake(&mut nodes);
+    start_with_wrong_secret(&mut nodes, "3", "--data-dir before");
+    await_identity(&nodes, "data/2", old_store);
+    ["2", "3"].iter().for_each(|id| nodes.kill(id));
+
+    nodes.start("1");
+    nodes.start_with("2", &options);
+    await_identity(&nodes, "data/2", FOUNDING_ID);
+    assert!(!identity(&nodes, "data/2").contains(old_store), "node 2 vouches for the old volume");
+    until("node 2 has met node 1", || identity(&nodes, "data/2").contains("[[peer]]"));
+}
+
 #[test]
 fn commands_refuse_the_node_of_another_cluster() {
     use crate::ring_changes::{refused, started};

@@ -314,7 +314,7 @@ impl Incarnation {
         });
         let expected = expected(&settings, "simulated".to_owned(), &clock, rng.any());
         let mut identity = Identity::open(identity_location, &expected)?;
-        founding.map(|id| identity.adopt_founding(id)).transpose()?;
+        founding.map(|id| identity.adopt_founding(id, false)).transpose()?;
         verify_store(&mut identity, &disk)?;
         let store: Arc<dyn Store> = Arc::new(disk.clone());
         let cache = RecordCache::seeded(settings.limits.cache_bytes, rng.any());

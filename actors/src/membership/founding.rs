@@ -11,7 +11,8 @@ impl Membership {
         if !is_due || !self.identity().is_member() {
             return;
         }
-        let adopted = self.identity().adopt_founding(self.own.store);
+        // The peers that this node has met define the founding, so even a newcomer keeps them.
+        let adopted = self.identity().adopt_founding(self.own.store, false);
         if let Err(error) = adopted {
             return self.fatal.store(&error);
         }

@@ -11,7 +11,7 @@ use crate::{
 };
 use simpledynamo_protocol::{
     node::founding::{Founding, FoundingClaim, FoundingVerdict, PeerFounding, judge},
-    ring::Ring,
+    ring::{Ring, map::NodeState},
 };
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -69,13 +69,15 @@ impl ClaimCheck<'_> {
         theirs: FoundingClaim,
     ) -> Result<Option<&'static str>, StoreError> {
         let mut identity = self.identity();
+        let own = self.ring.node(identity.node());
+        let is_newcomer = own.is_some_and(|node| node.state == NodeState::Joined);
         if let FoundingVerdict::Adopt(id) = verdict {
-            if identity.adopt_founding(id)? {
+            if identity.adopt_founding(id, is_newcomer)? {
                 return Ok(Some("this node has met peers whose founding it must check again"));
             }
             self.peers.foundings().own = Some(id);
         } else if theirs.founding == Founding::Unknown && !is_broken(Rule::UnknownPeersForgotten) {
-            identity.meet_unknown_founding()?;
+            identity.meet_unknown_founding(is_newcomer)?;
         }
         identity.receive_loss_notices(&theirs)?;
         Ok(identity.is_copy_due().then_some(

@@ -124,7 +124,7 @@ pub(super) struct StoredFounding {
     pub(super) is_blank: bool,
     /// Whether an offline restore has filled the directory, which then joins no existing founding.
     pub(super) is_preloaded: bool,
-    /// Whether the node, while it was empty, has met a directory of an unknown founding.
+    /// Whether the node, while empty or a newcomer, has met a directory of an unknown founding.
     pub(super) has_met_unknown: bool,
 }
 

@@ -29,9 +29,10 @@ impl Identity {
     }
 
     /// Persists the founding id. Returns whether the node has forgotten its peers, and must close
-    /// its connections: an empty node accepts any peer, so they may be of another founding.
-    pub fn adopt_founding(&mut self, id: u64) -> Result<bool, StoreError> {
-        let forgets = self.founding() == Founding::Empty && self.file.founding.has_met_unknown;
+    /// its connections: an empty node or a newcomer without an id accepts any peer, so they may be
+    /// of another founding. A newcomer is a node that its ring map names as joined, but not added.
+    pub fn adopt_founding(&mut self, id: u64, is_newcomer: bool) -> Result<bool, StoreError> {
+        let forgets = self.awaits_founding(is_newcomer) && self.file.founding.has_met_unknown;
         self.change(|file| {
             file.founding.id = Some(Hex(id));
             file.founding.has_met_unknown = false;
@@ -43,8 +44,8 @@ impl Identity {
     }
 
     /// Persists that this node has accepted a directory of an unknown founding.
-    pub fn meet_unknown_founding(&mut self) -> Result<(), StoreError> {
-        if self.founding() != Founding::Empty {
+    pub fn meet_unknown_founding(&mut self, is_newcomer: bool) -> Result<(), StoreError> {
+        if !self.awaits_founding(is_newcomer) {
             return Ok(());
         }
         self.change(|file| {
@@ -52,6 +53,16 @@ impl Identity {
             // After `accept-loss`, the node votes without an admission.
             file.founding.is_blank &= !file.member;
         })
+    }
+
+    /// Whether nothing shows that the recorded peers are of this node's cluster. A newcomer votes
+    /// without their admission.
+    fn awaits_founding(&self, is_newcomer: bool) -> bool {
+        match self.founding() {
+            Founding::Empty => true,
+            Founding::Unknown => is_newcomer,
+            Founding::Id(_) => false,
+        }
     }
 
     /// Persists that the directory gets rows before its first start.
