@@ -3,9 +3,9 @@
 //! A node without a quorum serves only `(ring)`, because any other user may have been revoked. In a
 //! cluster without `password`, the cookie lets the tools for an outage log in as that user. It
 //! grants no new access: only the owner of the node's files can read it, and it ends with the
-//! process.
+//! process. The file holds the password, a space, and the node's client address.
 
-use crate::{Cluster, Secret, node_dir, users::Users};
+use crate::{Address, Cluster, Secret, node_dir, users::Users};
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Read, Write},
@@ -15,12 +15,28 @@ use std::{
 
 const FILE: &str = "cookie";
 const MODE: u32 = 0o600;
-/// The most that is read. A cookie has 32 hex digits.
-const BYTES_MAX: u64 = 256;
+/// The most that is read. A cookie has 32 hex digits, and a DNS name at most 253 characters.
+const BYTES_MAX: u64 = 512;
+
+/// The contents of a cookie file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Cookie {
+    pub(crate) password: Secret,
+    /// The client address of the node that wrote the file.
+    address: String,
+}
+
+impl Cookie {
+    /// Whether the cookie may be sent to `address`. A node id proves nothing, because another
+    /// configuration file or a ring map can give it any address.
+    pub(crate) fn is_for(&self, address: Address) -> bool {
+        self.address == address.to_string()
+    }
+}
 
 /// Replaces the cookie in the directory of a starting node, and makes `users` accept it. A node
 /// with a password has no cookie.
-pub fn renew(dir: &Path, users: &Users, random: [u8; 16]) -> io::Result<()> {
+pub fn renew(dir: &Path, client: Address, users: &Users, random: [u8; 16]) -> io::Result<()> {
     let path = dir.join(FILE);
     // An existing file would keep its mode.
     match fs::remove_file(&path) {
@@ -30,13 +46,15 @@ pub fn renew(dir: &Path, users: &Users, random: [u8; 16]) -> io::Result<()> {
     }
     let cookie = format!("{:032x}", u128::from_le_bytes(random));
     let mut file = OpenOptions::new().write(true).create_new(true).mode(MODE).open(path)?;
-    file.write_all(cookie.as_bytes())?;
+    file.write_all(format!("{cookie} {client}").as_bytes())?;
     users.set_cookie(Secret(cookie));
     Ok(())
 }
 
-fn read(dir: &Path) -> io::Result<Secret> {
-    io::read_to_string(File::open(dir.join(FILE))?.take(BYTES_MAX)).map(Secret)
+fn read(dir: &Path) -> Option<Cookie> {
+    let text = io::read_to_string(File::open(dir.join(FILE)).ok()?.take(BYTES_MAX)).ok()?;
+    let (password, address) = text.split_once(' ')?;
+    Some(Cookie { password: Secret(password.to_owned()), address: address.to_owned() })
 }
 
 impl Cluster {
@@ -45,7 +63,7 @@ impl Cluster {
     #[must_use]
     pub fn with_cookies(self, data_dir: &Path) -> Cluster {
         let local = self.nodes.iter().filter(|node| node.client.is_loopback());
-        let cookies = local.filter_map(|it| Some((it.id, read(&node_dir(data_dir, it.id)).ok()?)));
+        let cookies = local.filter_map(|it| Some((it.id, read(&node_dir(data_dir, it.id))?)));
         Cluster { cookies: cookies.collect(), ..self }
     }
 }
@@ -63,16 +81,17 @@ mod tests {
         fs::write(&path, "earlier").unwrap();
         let users = Users::new(Vec::new());
         users.set(&DEFAULT, &[">own".into()]).unwrap();
-        renew(dir.path(), &users, [7; 16]).unwrap();
+        let client = Address::read("127.0.0.1:1").unwrap();
+        renew(dir.path(), client, &users, [7; 16]).unwrap();
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, MODE);
-        let cookie = read(dir.path()).unwrap().0.into_bytes();
+        let cookie = read(dir.path()).unwrap().password.0.into_bytes();
         assert!(users.log_in(&CLUSTER_USER, &cookie).is_some());
         assert!(users.log_in(&CLUSTER_USER, b"earlier").is_none());
         assert!(users.log_in(&DEFAULT, &cookie).is_none());
 
         users.set_passwords(vec!["password".into()]);
         assert!(users.log_in(&CLUSTER_USER, &cookie).is_none());
-        renew(dir.path(), &users, [8; 16]).unwrap();
+        renew(dir.path(), client, &users, [8; 16]).unwrap();
         assert!(!path.exists());
     }
 }

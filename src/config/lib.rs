@@ -140,7 +140,7 @@ pub struct Cluster {
     /// Replaces `password` for a program that is only a client.
     pub login: Option<Login>,
     /// The nodes' [cookies](Cluster::with_cookies), which a client tries before `password`.
-    cookies: BTreeMap<NodeId, Secret>,
+    cookies: BTreeMap<NodeId, cookie::Cookie>,
     /// The path of the configuration file, for error messages.
     pub file: PathBuf,
     /// The master name for Sentinel clients.

@@ -187,7 +187,7 @@ async fn start_node(
     let (client_tls, http_tls) = acceptors.map(|it| (it.clients, it.http)).unzip();
     let (handle, stopper) = started.map_err(|error| cannot_start(id, &error))?;
     last_run::record(&dir, entities, by);
-    if let Err(error) = renew_cookie(&dir, &users) {
+    if let Err(error) = renew_cookie(&dir, me.client, &users) {
         log::warn!("cannot write the authentication cookie in {}: {error}", dir.display());
     }
     let (stop, stopped) = watch::channel(false);
@@ -401,10 +401,10 @@ async fn serve(
     end
 }
 
-fn renew_cookie(dir: &Path, users: &Users) -> io::Result<()> {
+fn renew_cookie(dir: &Path, client: Address, users: &Users) -> io::Result<()> {
     let mut random = [0; 16];
     getrandom::fill(&mut random).map_err(io::Error::other)?;
-    cookie::renew(dir, users, random)
+    cookie::renew(dir, client, users, random)
 }
 
 fn cannot_handle_signals(error: io::Error) -> ServeError {

@@ -113,7 +113,7 @@ fn the_tools_for_an_outage_need_no_password_at_a_node_that_cannot_confirm_its_us
     until("the key", || ask(&nodes, "1", "SET k v") == "+OK");
     until("the local copy", || ask(&nodes, "1", "DYNAMO LOCAL").contains('k'));
     until("the user", || ask(&nodes, "1", "ACL SETUSER app on >pw") == "+OK");
-    let old_cookie = fs::read_to_string(nodes.path("data/1/cookie")).unwrap_or_default();
+    let old_cookie = nodes.read("data/1/cookie");
     IDS.into_iter().for_each(|id| nodes.kill(id));
     nodes.start("1");
     until("the node has started", || ask(&nodes, "1", "DYNAMO LOCAL").starts_with("-NOQUORUM"));
@@ -125,7 +125,7 @@ fn the_tools_for_an_outage_need_no_password_at_a_node_that_cannot_confirm_its_us
     // A client that cannot read the node's directory has gained no access.
     let (code, text) = nodes.output("backup none.rdb --partial --data-dir elsewhere");
     assert!(code == 1 && text.contains("--data-dir"), "{text}");
-    for guess in ["", &old_cookie] {
+    for guess in ["", old_cookie.split(' ').next().unwrap()] {
         let reply = nodes.connect("1").try_ask(&["AUTH", "(ring)", guess]).unwrap();
         assert!(reply.starts_with("-WRONGPASS"), "{reply}");
     }
@@ -135,7 +135,8 @@ fn the_tools_for_an_outage_need_no_password_at_a_node_that_cannot_confirm_its_us
 fn a_stale_cookie_does_not_prevent_a_partial_backup() {
     let node = LocalNodes::single("");
     node.client("1").ok("SET k v");
-    fs::write(node.path("data/1/cookie"), "stale").unwrap();
+    let stale = format!("stale 127.0.0.1:{}", node.client_port("1"));
+    fs::write(node.path("data/1/cookie"), stale).unwrap();
     assert!(node.run("backup some.rdb --partial").unwrap().starts_with("1 key in"));
 }
 

@@ -14,6 +14,7 @@ mod backends;
 mod catalog;
 mod cli;
 mod cluster_clients;
+mod cookies;
 mod cores;
 mod entity_checks;
 mod entity_faults;

@@ -233,10 +233,10 @@ pub async fn connect_within(cluster: &Cluster, node: &Node, limit: Duration) -> 
         let stream = crate::tls::connect(node.tls, node.client);
         return Client::connect_to(stream, Some(user), Some(&password.0), limit).await;
     }
-    if let Some(cookie) = cluster.cookies.get(&node.id) {
+    if let Some(cookie) = cluster.cookies.get(&node.id).filter(|it| it.is_for(node.client)) {
         let stream = crate::tls::connect(node.tls, node.client);
         let user = String::from_utf8_lossy(&CLUSTER_USER).into_owned();
-        match Client::connect_to(stream, Some(&user), Some(&cookie.0), limit).await {
+        match Client::connect_to(stream, Some(&user), Some(&cookie.password.0), limit).await {
             // The cookie may be that of an earlier process, or of another cluster.
             Err(error) if error.kind() != io::ErrorKind::TimedOut => {}
             connected => return connected,

@@ -1,0 +1,58 @@
+//! Cookie authentication: where the tools send a cookie, and where a node accepts it.
+
+use crate::support::LocalNodes;
+use std::{
+    fs,
+    io::{BufRead, BufReader, Write},
+    net::TcpListener,
+    sync::mpsc::{Receiver, channel},
+    thread,
+};
+
+/// A RESP server that records each command before it replies as a starting node.
+struct FakeNode {
+    port: u16,
+    commands: Receiver<String>,
+}
+
+impl FakeNode {
+    fn start() -> FakeNode {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let (record, commands) = channel();
+        thread::spawn(move || {
+            for stream in listener.incoming().map(Result::unwrap) {
+                let record = record.clone();
+                thread::spawn(move || {
+                    let mut lines = BufReader::new(&stream).lines().map_while(Result::ok);
+                    while let Some(header) = lines.next() {
+                        let count: usize = header[1..].parse().unwrap();
+                        let words = lines.by_ref().take(2 * count).skip(1).step_by(2);
+                        let command = Vec::from_iter(words).join(" ");
+                        let reply = if command.starts_with("AUTH") { "+OK" } else { "-LOADING x" };
+                        let _ = record.send(command);
+                        let _ = (&stream).write_all(format!("{reply}\r\n").as_bytes());
+                    }
+                });
+            }
+        });
+        FakeNode { port, commands }
+    }
+}
+
+fn cookie_of(node: &LocalNodes) -> String {
+    node.client("1").ok("SET k v");
+    node.read("data/1/cookie").split(' ').next().unwrap().to_owned()
+}
+
+#[test]
+fn a_cookie_is_not_sent_to_another_address_with_the_same_node_id() {
+    let node = LocalNodes::single("");
+    let cookie = cookie_of(&node);
+    let impostor = FakeNode::start();
+    let [own, other] = [node.client_port("1"), impostor.port].map(|it| format!("127.0.0.1:{it}"));
+    fs::write(node.path("other.toml"), node.read("cluster.toml").replace(&own, &other)).unwrap();
+    node.output("ring status --config other.toml");
+    let commands = Vec::from_iter(impostor.commands.try_iter());
+    assert!(!commands.is_empty() && !commands.concat().contains(&cookie), "{commands:?}");
+}
