@@ -153,8 +153,8 @@ impl<'a> ClusterSnapshot<'a> {
         if nodes.is_empty() && is_unconfirmed && matches!(self.scope, BackupScope::Partial) {
             return Err(Failure::new(
                 "a node without a quorum cannot confirm its users, and serves only the operator: \
-                 run the command as the node's user and name its directory with --data-dir, or \
-                 set `password` in cluster.toml and reload the node",
+                 run the command on the node's host and as its user, and name its directory with \
+                 --data-dir; or set `password` in cluster.toml and reload the node",
             ));
         }
         if nodes.is_empty() {

@@ -59,7 +59,7 @@ fn read(dir: &Path) -> Option<Cookie> {
 
 impl Cluster {
     /// Returns the cluster with the readable cookies of the nodes under `data_dir`. A cookie never
-    /// leaves its host.
+    /// leaves its host: only a node without `password` has one, and it listens only on loopback.
     #[must_use]
     pub fn with_cookies(self, data_dir: &Path) -> Cluster {
         let local = self.nodes.iter().filter(|node| node.client.is_loopback());
