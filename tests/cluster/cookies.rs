@@ -1,13 +1,17 @@
 //! Cookie authentication: where the tools send a cookie, and where a node accepts it.
 
 use crate::support::LocalNodes;
+use simpledynamo_config::{Cluster, Environment, client::ring::connect_within};
 use std::{
     fs,
     io::{BufRead, BufReader, Write},
     net::TcpListener,
     sync::mpsc::{Receiver, channel},
     thread,
+    time::Duration,
 };
+
+const COOKIE: &str = "0123456789abcdef0123456789abcdef";
 
 /// A RESP server that records each command before it replies as a starting node.
 struct FakeNode {
@@ -55,4 +59,21 @@ fn a_cookie_is_not_sent_to_another_address_with_the_same_node_id() {
     node.output("ring status --config other.toml");
     let commands = Vec::from_iter(impostor.commands.try_iter());
     assert!(!commands.is_empty() && !commands.concat().contains(&cookie), "{commands:?}");
+}
+
+#[tokio::test]
+async fn a_login_with_a_cookie_asks_whether_the_node_is_starting() {
+    let FakeNode { port, commands } = FakeNode::start();
+    let data = tempfile::tempdir().unwrap();
+    fs::create_dir(data.path().join("1")).unwrap();
+    fs::write(data.path().join("1/cookie"), format!("{COOKIE} 127.0.0.1:{port}")).unwrap();
+    let text = format!(
+        "replicas = 1\n[[node]]\nid = 1\nclient = \"127.0.0.1:{port}\"\npeer = \"127.0.0.1:1\"\n\
+         http = \"127.0.0.1:2\"\n"
+    );
+    let cluster = Cluster::parse("cluster.toml".as_ref(), &text, &Environment::default());
+    let cluster = cluster.unwrap().with_cookies(data.path());
+    connect_within(&cluster, &cluster.nodes[0], Duration::from_secs(60)).await.unwrap();
+    let commands = Vec::from_iter(commands.try_iter());
+    assert_eq!(commands, [format!("AUTH (ring) {COOKIE}"), "PING".to_owned()]);
 }

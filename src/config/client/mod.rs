@@ -11,6 +11,7 @@ pub mod supervision;
 use crate::{
     Node,
     common::printable::printable,
+    cookie::Cookie,
     tls::{self, MaybeTlsStream},
     users::CLUSTER_USER,
 };
@@ -71,12 +72,21 @@ impl Client {
             if let Some(password) = password {
                 client.log_in(password.as_bytes()).await?;
             }
-            match client.expect(&[b"PING"], "PONG").await {
-                Err(error) if ErrorCode::Loading.matches(&error.to_string()) => {
-                    Ok(Client { was_loading: true, ..client })
-                }
-                other => other.map(|()| client),
-            }
+            client.ping().await
+        };
+        timeout(limit, handshake).await.unwrap_or_else(|_| Err(timed_out()))
+    }
+
+    /// Like [`Client::connect_within`], but tries the cookie only as a password of `(ring)`.
+    async fn connect_with_cookie(
+        node: &Node,
+        cookie: &Cookie,
+        limit: Duration,
+    ) -> io::Result<Client> {
+        let handshake = async {
+            let mut client = Client::new(tls::connect(node.tls, node.client).await?);
+            client.expect(&[b"AUTH", &CLUSTER_USER, cookie.password.0.as_bytes()], "OK").await?;
+            client.ping().await
         };
         timeout(limit, handshake).await.unwrap_or_else(|_| Err(timed_out()))
     }
@@ -118,6 +128,16 @@ impl Client {
             return Ok(());
         }
         self.expect(&[b"AUTH", password], "OK").await
+    }
+
+    /// Ends a handshake, and records whether the node is starting.
+    async fn ping(mut self) -> io::Result<Client> {
+        match self.expect(&[b"PING"], "PONG").await {
+            Err(error) if ErrorCode::Loading.matches(&error.to_string()) => {
+                Ok(Client { was_loading: true, ..self })
+            }
+            other => other.map(|()| self),
+        }
     }
 
     async fn expect(&mut self, command: &[&[u8]], answer: &str) -> io::Result<()> {

@@ -1,7 +1,7 @@
 //! The client side of `DYNAMO RING`: finds the ring map, and requests changes.
 
 use super::{CONNECT_TIMEOUT, Client, Reply};
-use crate::{Cluster, Login, Node, retain_one_founding, users::CLUSTER_USER};
+use crate::{Cluster, Login, Node, retain_one_founding};
 use futures::{StreamExt, stream::FuturesUnordered};
 use serde::de::DeserializeOwned;
 use simpledynamo_actors::messages::{ChangeRing, RingError, RingPlan};
@@ -234,9 +234,7 @@ pub async fn connect_within(cluster: &Cluster, node: &Node, limit: Duration) -> 
         return Client::connect_to(stream, Some(user), Some(&password.0), limit).await;
     }
     if let Some(cookie) = cluster.cookies.get(&node.id).filter(|it| it.is_for(node.client)) {
-        let stream = crate::tls::connect(node.tls, node.client);
-        let user = String::from_utf8_lossy(&CLUSTER_USER).into_owned();
-        match Client::connect_to(stream, Some(&user), Some(&cookie.password.0), limit).await {
+        match Client::connect_with_cookie(node, cookie, limit).await {
             // The cookie may be that of an earlier process, or of another cluster.
             Err(error) if error.kind() != io::ErrorKind::TimedOut => {}
             connected => return connected,
