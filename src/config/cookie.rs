@@ -9,6 +9,7 @@ use crate::{Address, Cluster, Secret, node_dir, users::Users};
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Read, Write},
+    net::SocketAddr,
     os::unix::fs::OpenOptionsExt,
     path::Path,
 };
@@ -31,6 +32,21 @@ impl Cookie {
     /// configuration file or a ring map can give it any address.
     pub(crate) fn is_for(&self, address: Address) -> bool {
         self.address == address.to_string()
+    }
+}
+
+/// The addresses of a TCP connection.
+#[derive(Clone, Copy, Debug)]
+pub struct SocketEnds {
+    pub local: SocketAddr,
+    pub peer: SocketAddr,
+}
+
+impl SocketEnds {
+    /// A connection to one of the host's own addresses has that address as its source.
+    pub(crate) fn are_on_one_host(self) -> bool {
+        let peer = self.peer.ip().to_canonical();
+        peer.is_loopback() || peer == self.local.ip().to_canonical()
     }
 }
 
@@ -84,13 +100,14 @@ mod tests {
         let client = Address::read("127.0.0.1:1").unwrap();
         renew(dir.path(), client, &users, [7; 16]).unwrap();
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, MODE);
+        let ends = SocketEnds { local: client.listen_address(), peer: client.listen_address() };
         let cookie = read(dir.path()).unwrap().password.0.into_bytes();
-        assert!(users.log_in(&CLUSTER_USER, &cookie).is_some());
-        assert!(users.log_in(&CLUSTER_USER, b"earlier").is_none());
-        assert!(users.log_in(&DEFAULT, &cookie).is_none());
+        assert!(users.log_in_over(ends, &CLUSTER_USER, &cookie).is_some());
+        assert!(users.log_in_over(ends, &CLUSTER_USER, b"earlier").is_none());
+        assert!(users.log_in_over(ends, &DEFAULT, &cookie).is_none());
 
         users.set_passwords(vec!["password".into()]);
-        assert!(users.log_in(&CLUSTER_USER, &cookie).is_none());
+        assert!(users.log_in_over(ends, &CLUSTER_USER, &cookie).is_none());
         renew(dir.path(), client, &users, [8; 16]).unwrap();
         assert!(!path.exists());
     }

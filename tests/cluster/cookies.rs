@@ -77,3 +77,50 @@ async fn a_login_with_a_cookie_asks_whether_the_node_is_starting() {
     let commands = Vec::from_iter(commands.try_iter());
     assert_eq!(commands, [format!("AUTH (ring) {COOKIE}"), "PING".to_owned()]);
 }
+
+#[test]
+fn the_http_port_accepts_no_cookie() {
+    use base64::{Engine, engine::general_purpose::STANDARD};
+    use std::{io::read_to_string, net::TcpStream};
+    let node = LocalNodes::single("");
+    let credentials = STANDARD.encode(format!("(ring):{}", cookie_of(&node)));
+    let file = node.read("cluster.toml");
+    let cluster = Cluster::parse("cluster.toml".as_ref(), &file, &Environment::default()).unwrap();
+    crate::support::until("the node serves the page", || {
+        let mut stream = TcpStream::connect(cluster.nodes[0].http.to_string()).unwrap();
+        let request = format!(
+            "GET /view/user HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
+             Authorization: Basic {credentials}\r\n\r\n"
+        );
+        stream.write_all(request.as_bytes()).unwrap();
+        let response = read_to_string(stream).unwrap();
+        assert!(!response.contains("(ring)"), "{response}");
+        response.contains("\"default\"")
+    });
+}
+
+#[test]
+fn a_node_accepts_its_cookie_only_from_its_own_host() {
+    use simpledynamo_config::{
+        Address,
+        cookie::{SocketEnds, renew},
+        users::Users,
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let users = Users::new(Vec::new());
+    renew(dir.path(), Address::read("10.0.0.1:1").unwrap(), &users, [7; 16]).unwrap();
+    let file = fs::read_to_string(dir.path().join("cookie")).unwrap();
+    let cookie = file.split(' ').next().unwrap();
+    for (local, peer, is_accepted) in [
+        ("10.0.0.1:1", "10.0.0.1:2", true),
+        ("10.0.0.1:1", "[::ffff:10.0.0.1]:2", true),
+        ("127.0.0.2:1", "127.0.0.1:2", true),
+        ("[::1]:1", "[::1]:2", true),
+        ("10.0.0.1:1", "10.0.0.2:2", false),
+        ("127.0.0.1:1", "10.0.0.2:2", false),
+    ] {
+        let ends = SocketEnds { local: local.parse().unwrap(), peer: peer.parse().unwrap() };
+        let user = users.log_in_over(ends, b"(ring)", cookie.as_bytes());
+        assert_eq!(user.is_some(), is_accepted, "{ends:?}");
+    }
+}

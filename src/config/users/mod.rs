@@ -18,6 +18,7 @@ pub use file_history::{FileHistory, MergeTime};
 pub use stored::StoredUsers;
 pub use user::{User, UserRules};
 
+use crate::cookie::SocketEnds;
 use bytes::Bytes;
 use simpledynamo_actors::settings::secret::Secret;
 use simpledynamo_data::acl::{self, Permissions};
@@ -173,11 +174,19 @@ impl Users {
     /// Authenticates a user. Returns `None` if the password is wrong or the user is disabled.
     pub fn log_in(&self, name: &[u8], password: &[u8]) -> Option<Arc<User>> {
         if name == CLUSTER_USER {
-            let is_right = self.is_cluster_password(password) || self.is_cookie(password);
-            return is_right.then(|| self.cluster_user());
+            return self.is_cluster_password(password).then(|| self.cluster_user());
         }
         let hash = PasswordHash::of(password);
         self.get(name).filter(|user| user.rules().accepts(&hash))
+    }
+
+    /// Like [`Users::log_in`], but also accepts the cookie from a client on this host. A copy of
+    /// the node's directory holds the cookie too, and must grant no access from elsewhere.
+    pub fn log_in_over(&self, ends: SocketEnds, name: &[u8], password: &[u8]) -> Option<Arc<User>> {
+        if name == CLUSTER_USER && ends.are_on_one_host() && self.is_cookie(password) {
+            return Some(self.cluster_user());
+        }
+        self.log_in(name, password)
     }
 
     pub fn get(&self, name: &[u8]) -> Option<Arc<User>> {

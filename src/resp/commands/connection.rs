@@ -3,9 +3,12 @@
 use super::{Action, Call, Failure, Frame, REDIS_VERSION, Spec, args, client, pubsub, reply, spec};
 use crate::{
     execute::UPGRADE_NEEDED,
-    state::acl_log::{DenialContext, DenialReason},
+    state::{
+        acl_log::{DenialContext, DenialReason},
+        session::Endpoints,
+    },
 };
-use simpledynamo_config::users::DEFAULT;
+use simpledynamo_config::{cookie::SocketEnds, users::DEFAULT};
 use simpledynamo_data::{frame::Protocol, value::database::Database};
 
 const GROUP: &str = "connection";
@@ -61,8 +64,9 @@ fn auth(call: &mut Call<'_>) -> Result<Action, Failure> {
 }
 
 fn log_in(call: &mut Call<'_>, name: &[u8], password: &[u8]) -> Result<(), Failure> {
-    let Some(user) = call.shared.settings.users.log_in(name, password) else {
-        let peer = call.session.endpoints.peer;
+    let Endpoints { local, peer, .. } = call.session.endpoints;
+    let ends = SocketEnds { local, peer };
+    let Some(user) = call.shared.settings.users.log_in_over(ends, name, password) else {
         call.shared.log_limits.password.warn(|| format!("client {peer} gave a wrong password"));
         let context = DenialContext::of(call.session);
         call.shared.denials.record(
