@@ -4,6 +4,7 @@ use crate::{
     IDS, child,
     support::{LocalNodes, RespConnection, runtime, until},
 };
+use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 use simpledynamo::{Cx, Failed, Handle, JobCx, RetryPolicy, Ring, entity};
 use simpledynamo::{DryRuns, SelfRestart};
@@ -15,7 +16,7 @@ use std::{
     process::{self, Stdio},
     sync::{LazyLock, mpsc},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 #[derive(Default, Serialize, Deserialize)]
@@ -39,6 +40,10 @@ enum Do {
     Delegate,
     /// On a node's own thread, waits for the file `released`.
     Wait,
+    /// Takes 300 ms, and creates the file with this name unless it has a dry run.
+    Render(String),
+    /// Like `Add` if false, and otherwise like `Recurse`.
+    Poison(bool),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -92,6 +97,13 @@ impl Handle<Do> for Lab {
                     thread::park_timeout(Duration::from_millis(200));
                 }
             }
+            Do::Render(file) => {
+                if thread::current().name().is_some() {
+                    fs::write(file, "").unwrap();
+                }
+                (0..30).for_each(|_| thread::park_timeout(Duration::from_millis(10)));
+            }
+            Do::Poison(is_on) => return self.handle(if is_on { Do::Recurse } else { Do::Add }, cx),
             Do::Delegate => {
                 let (done, wait) = mpsc::channel();
                 POOL.send(done).unwrap();
@@ -385,4 +397,52 @@ fn by_default_a_waiting_handler_restarts_nothing() {
     fs::write(t.nodes.path("released"), "").unwrap();
     t.until("the entity works", |t| t.ask("a", Do::Add).is_ok());
     assert_eq!(t.starts(), IDS.len());
+}
+
+#[test]
+#[ignore = "long tier"]
+fn a_pause_of_the_host_does_not_count_toward_a_handlers_time() {
+    let t = Processes::start();
+    t.until("the handler is known to be slow", |t| t.ask("a", Do::Render("first".into())).is_ok());
+    let entity = t.client.get::<Lab>("a");
+    let reply = thread::scope(|scope| {
+        let ask = scope.spawn(|| runtime().block_on(entity.ask(Do::Render("second".into()))));
+        t.until("the handler runs", |t| t.nodes.path("second").exists());
+        IDS.iter().for_each(|id| t.nodes.signal(&id.to_string(), Signal::SIGSTOP));
+        let paused = Instant::now();
+        until("the pause has outlasted the limit", || paused.elapsed() > Duration::from_secs(2));
+        IDS.iter().for_each(|id| t.nodes.signal(&id.to_string(), Signal::SIGCONT));
+        ask.join().unwrap()
+    });
+    assert_eq!(reply, Ok(0));
+    assert!(!t.logs().contains("longer than 1 s"), "{}", t.logs());
+}
+
+#[test]
+#[ignore = "long tier"]
+fn poison_that_a_redis_client_sends_to_each_node_costs_at_most_one() {
+    for policy in [None, Some(DEFAULT_POLICY)] {
+        let t = Processes::with_variable(policy);
+        let call = |id: &str, body: &str| {
+            let mut client = RespConnection::try_to(t.nodes.client_port(id)).ok()?;
+            client.try_ask(&["DYNAMO", "CALL", "lab/a", "Do", body]).ok()
+        };
+        let replicas = t.redis("DYNAMO WHERE lab/a").replace(':', "");
+        let ids = Vec::from_iter(replicas.split(' ').map(str::to_owned));
+        // The variant gets a clean record, after which its messages need no dry run.
+        for _ in 0..50 {
+            call(&ids[0], r#"{"Poison":false}"#);
+        }
+        t.until("the quarantine is known", |t| t.ask("a", Do::Add).is_ok());
+        // The client begins at the coordinator, so that no router of another node retries.
+        for id in ids.iter().cloned().chain(IDS.map(|id| id.to_string())) {
+            until("the node refuses the poison, or dies of it", || {
+                call(&id, r#"{"Poison":true}"#).is_none_or(|reply| reply.contains("recursion"))
+            });
+        }
+        t.until("the type is in quarantine", |t| {
+            t.redis(&format!("HKEYS {QUARANTINE}")).contains("lab/Do")
+        });
+        assert!(t.logs().matches("has overflowed its stack").count() <= 1, "{}", t.logs());
+    }
 }

@@ -1,5 +1,7 @@
-//! Utilities that every actor may use: the shards, and those of the base package.
+//! Utilities that every actor may use: these modules, and those of the base package.
 
+pub(crate) mod handler_slots;
 pub mod shards;
+pub(crate) mod silent_peers;
 
 pub use simpledynamo_base::common::*;

@@ -39,8 +39,8 @@ const FROM_ROUTER: Route<'_> = Route::new(FlowActor::Router, FlowActor::Detector
 pub struct DetectorDeps {
     pub node: NodeContext,
     pub bridge: BridgeSender,
-    /// Runs before the listeners hear of a suspicion.
-    pub on_suspicion: Box<dyn Fn(NodeId)>,
+    /// Runs before the listeners hear of a change.
+    pub on_change: Box<dyn Fn(NodeId, Liveness)>,
     pub listeners: Vec<Recipient<LivenessChanged>>,
     pub recorder: Recorder,
 }
@@ -107,7 +107,6 @@ impl Detector {
             LivenessChange::Suspected(node) => {
                 self.deps.node.metrics.suspicions.increment();
                 self.deps.node.peer_times.suspect(node);
-                (self.deps.on_suspicion)(node);
                 let now = self.deps.node.clock.mono();
                 if let Some(left_out) = self.logs.entry(node).or_default().suspected(now) {
                     warn(node, because.map(|(op, _)| op), left_out);
@@ -134,6 +133,7 @@ impl Detector {
                 (node, Liveness::Trusted)
             }
         };
+        (self.deps.on_change)(node, liveness);
         for listener in &self.deps.listeners {
             listener.do_send(LivenessChanged { node, liveness });
         }

@@ -10,7 +10,7 @@ use crate::{
 use futures::future::LocalBoxFuture;
 use simpledynamo_data::{
     common::args::Failure,
-    entity::{self, Decline, fencing::FencingToken},
+    entity::{self, Decline, fencing::FencingToken, is_for_entity},
     frame::Frame,
     operation::{Command, Context, Reply, TxnReply},
     value::{
@@ -116,12 +116,17 @@ impl Executor {
         let (mut txn_reply, mut tracker, mut tries) = (txn_reply, ConflictTracker::default(), 0);
         let messages = entity::invocations(command).into_iter();
         let entities = BTreeSet::from_iter(messages.map(|it| Database::of(key).0.key(&it.key)));
+        let mut is_suspect = false;
         let other = loop {
             tries += 1;
             let conflict = match txn_reply {
                 TxnReply::Busy { txn, primary } => Conflict { key: key.clone(), txn, primary },
                 TxnReply::Needs(other) => break Some(other),
                 TxnReply::Standalone => break None,
+                TxnReply::StandaloneAfterRetry => {
+                    is_suspect = true;
+                    break None;
+                }
                 // No replica can handle the message, but this node or another one may.
                 TxnReply::Unsupported if !entities.is_empty() => break None,
                 TxnReply::Unsupported => return Err(unknown_message(key, command, context).into()),
@@ -165,6 +170,9 @@ impl Executor {
         };
         let continued = Body::OnKey(key.clone(), command.clone()).into();
         let mut request = self.transaction_of(&continued, false);
+        if is_suspect {
+            request.context.entities = request.context.entities.in_doubt();
+        }
         // The coordinator reports the other key without its database prefix.
         let other = other.map(|name| request.database.key(&name));
         let has_messages = !entities.is_empty();
@@ -185,7 +193,7 @@ impl Executor {
         let result = result.unwrap_or(Err(if is_optional { LOCKED.into() } else { ABANDONED }));
         let outcome = certain(command.is_read(), result).map(|it| self.committed(&continued, it));
         let Some(keys) = keys else { return self.record_spans(command, outcome) };
-        let transaction = EntityCommand { keys, command: command.clone(), is_suspect: false };
+        let transaction = EntityCommand { keys, command: command.clone(), is_suspect };
         self.end_messages(
             key,
             command,
@@ -268,10 +276,6 @@ fn may_queue(key: &Key, command: &Command, context: Context) -> bool {
         _ => true,
     };
     is_known && is_client_key(key)
-}
-
-fn is_for_entity(command: &Command) -> bool {
-    matches!(command, Command::Call(call) if call.spec().is_some_and(|it| it.group == "entity"))
 }
 
 /// The error for the first message that this program lacks, or else for the command's first one.

@@ -225,6 +225,6 @@ fn a_simulated_suspicion_causes_no_dry_runs_in_its_process() -> Result<(), Failu
     t.submit(t.ids().into_iter().find(|id| *id != coordinator).unwrap(), "x", Command::IncrBy(1));
     let is_suspected = |it: &LivenessChanged| it.liveness == Liveness::Suspected;
     t.until_event(on::<LivenessChanged>().filter(is_suspected))?;
-    assert!(!crate::entity::supervision::is_wary(std::time::Instant::now()));
+    assert!(!crate::common::silent_peers::is_wary(std::time::Instant::now()));
     Ok(())
 }

@@ -11,6 +11,7 @@ use crate::{
     common::{
         context::NodeContext,
         shards::{HEARTBEAT_INTERVAL, Heartbeat, ShardIndex},
+        silent_peers::{self, PeerEvent},
     },
     coordinator::CoordinatorDeps,
     detector::{Detector, DetectorDeps},
@@ -20,7 +21,9 @@ use crate::{
     },
     flow::{CommandLog, Recorder},
     membership::{Membership, MembershipDeps, StatusExchange},
-    messages::{ClientLinks, DelegationRequest, Delegator, FromNode, PageDeps, TransactionDeps},
+    messages::{
+        ClientLinks, DelegationRequest, Delegator, FromNode, Liveness, PageDeps, TransactionDeps,
+    },
     notifier::Notifier,
     pages::{PageService, PageServiceDeps, WalkDeps, Walker},
     remote::RemoteService,
@@ -298,15 +301,19 @@ impl Node {
         let membership = self.addresses.membership.clone().recipient();
         let notifier = self.addresses.notifier.clone().recipient();
         let peers = self.state.peers.clone();
-        let entities = self.state.settings.entities;
+        let Settings { me, entities, .. } = self.state.settings;
         let deps = DetectorDeps {
             node: self.context(),
             bridge: self.bridge.sender(),
             listeners: routers.chain([membership, notifier]).collect(),
             // A peer that has never answered has not been stopped by a message of this node.
-            on_suspicion: Box::new(move |peer| {
+            on_change: Box::new(move |peer, liveness| {
+                let event = match liveness {
+                    Liveness::Suspected => PeerEvent::Suspected,
+                    Liveness::Trusted | Liveness::Me => PeerEvent::Answered,
+                };
                 if peers.of(peer).is_some() {
-                    crate::entity::supervision::peer_suspected(entities);
+                    silent_peers::note(entities, (me, peer), event);
                 }
             }),
             recorder: self.recorder.clone(),

@@ -17,6 +17,7 @@ use crate::{
         metrics::CommandKind,
         peer_status::PeerStatuses,
         shards::{Heartbeat, YieldCounter},
+        silent_peers::{self, PeerEvent},
     },
     coordinator::{CoordinatorDeps, CoordinatorShared},
     detector::Detector,
@@ -31,9 +32,9 @@ use crate::{
 };
 use actix::{Actor, Addr, AsyncContext, Context, Handler, ResponseFuture};
 use pool::CoordinatorPool;
-use simpledynamo_data::value::database::is_reserved;
+use simpledynamo_data::{entity, value::database::is_reserved};
 use simpledynamo_protocol::{
-    command::Command,
+    command::{Command, Reply, TxnReply},
     message::{self, Reason, Request},
     overload::admission::{Decision, Permits},
     record::{Key, ballot::Stamp, dedup::OpId},
@@ -89,6 +90,8 @@ struct Client {
     /// The trace event of the client's command.
     cause: Cause,
     retried: bool,
+    /// Whether the command runs a handler, and has been retried.
+    is_suspect: bool,
     /// Set if the command has a client's messages for entities.
     spans: Option<ClientSpans>,
 }
@@ -305,6 +308,7 @@ impl Router {
             permits,
             cause,
             retried: false,
+            is_suspect: false,
             spans,
         };
         self.clients.insert(op.seq, client);
@@ -376,7 +380,10 @@ impl Router {
         cause: Cause,
     ) {
         if request.attempt > 1 {
-            self.clients.entry(request.op.seq).and_modify(|client| client.retried = true);
+            self.clients.entry(request.op.seq).and_modify(|client| {
+                client.retried = true;
+                client.is_suspect = entity::is_for_entity(&request.command);
+            });
             // Count only retries at another coordinator. `why` is set for a resend to the same one.
             self.stats.retries += u64::from(why.is_none());
             log::debug!("{} key={} is retried at {to}", request.op, request.key);
@@ -422,7 +429,12 @@ impl Router {
             // `Executor::resume` knows the command, and so can name the unknown message.
             let verdict = match verdict {
                 Verdict::NotApplied(message::Reason::Unsupported) => {
-                    Verdict::Reply(simpledynamo_protocol::command::TxnReply::Unsupported.into())
+                    Verdict::Reply(TxnReply::Unsupported.into())
+                }
+                Verdict::Reply(Reply::Txn(reply))
+                    if client.is_suspect && *reply == TxnReply::Standalone =>
+                {
+                    Verdict::Reply(TxnReply::StandaloneAfterRetry.into())
                 }
                 verdict => verdict,
             };
@@ -627,6 +639,7 @@ impl Handler<Restarted> for Router {
             return;
         }
         let Restarted(node) = message;
+        silent_peers::note(self.settings.entities, (self.me, node), PeerEvent::Restarted);
         self.now = self.deps.node.clock.now();
         self.routing.restarted(self.now.mono, node);
         self.decide(|routing, now, is_suspected, out| routing.wake(now.mono, is_suspected, out));

@@ -4,7 +4,8 @@
 //! exceeds it leaves its batch, and restarts on a blocking thread with the full budget. The command
 //! of an entity stays in its batch, because every handler needs such a thread.
 
-use super::{driver::TxnDriver, pages};
+use super::{driver::TxnDriver, handler_lanes::LanePermit, pages};
+use crate::common::handler_slots;
 use nix::time::{ClockId, clock_gettime};
 use simpledynamo_data::commands::{
     execution::{STEPS_INLINE, STEPS_OFFLOADED},
@@ -15,6 +16,7 @@ use simpledynamo_data::entity::Waiter;
 use simpledynamo_protocol::transaction::{TxnOutput, TxnWork};
 use std::{
     cell::{Cell, RefCell},
+    rc::Rc,
     sync::Arc,
     time::Duration,
 };
@@ -56,6 +58,8 @@ pub(super) struct ComputeState {
     /// The time spent executing transactions since the task last yielded for that reason.
     unyielded: Cell<Duration>,
     has_prefetched: Cell<bool>,
+    /// The first execution of handlers takes it, unless it has expired.
+    pub(super) lane_permit: Option<Rc<Cell<Option<LanePermit>>>>,
     pub(super) interrupt: RefCell<Option<Arc<ScriptInterrupt>>>,
     pub(super) answers: Cell<Option<Arc<NodeAnswers>>>,
 }
@@ -119,8 +123,8 @@ impl TxnDriver {
 
     async fn offload(&self, mut work: TxnWork, steps: u64) -> Option<TxnOutput> {
         let since = Instant::now();
-        // Entity handlers do not count toward the limit on concurrent long scripts: each has its
-        // own thread and time limit, so the blocking thread only waits for it.
+        let lane_permit = self.compute.lane_permit.as_ref().and_then(|it| it.take());
+        // Entity handlers do not count toward the limit on long scripts, because they have slots.
         let is_entity = work.request.is_for_entity();
         work.interrupt = (!is_entity).then(|| self.allow_kill());
         let _permit = if is_entity { None } else { self.shared.long_scripts.acquire().await.ok() };
@@ -138,7 +142,11 @@ impl TxnDriver {
             Some(deps) => pages::compute_blocking(deps, &work, steps),
             None => work.compute(steps),
         };
-        let (alone, took) = tokio::task::spawn_blocking(|| timed(execute)).await.ok()?;
+        let ((alone, took), slot_wait) =
+            tokio::task::spawn_blocking(|| handler_slots::scope(|| timed(execute))).await.ok()?;
+        if let Some(mut permit) = lane_permit {
+            permit.slot_wait = slot_wait;
+        }
         if !is_entity {
             self.compute.spent.update(|spent| spent.with(took));
         }

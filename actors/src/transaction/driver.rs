@@ -389,9 +389,8 @@ impl Registers for TxnDriver {
 }
 
 impl TxnDriver {
-    /// The time after which a request probably waits for a quorum.
     pub(super) fn patience(&self) -> Duration {
-        self.shared.admission.round_trip().patience(self.shared.deps.deadline / 16)
+        self.shared.patience()
     }
 
     /// The number of requests that have ended.

@@ -11,6 +11,7 @@ mod compute;
 mod contention;
 mod driver;
 mod following;
+mod handler_lanes;
 mod key_groups;
 mod lease_manager;
 mod leasing;
@@ -172,6 +173,7 @@ pub(crate) struct TransactionsInner {
     /// The budget for repeated cleanup requests, so that they cannot sustain an overload.
     repeats: Semaphore,
     long_scripts: Semaphore,
+    handler_lanes: handler_lanes::HandlerLanes,
     killable: RefCell<script_kill::KillableScripts>,
     /// The right of one long script to renew its budget, and to hold the reads of so many keys.
     renewal: Arc<Semaphore>,
@@ -228,6 +230,11 @@ impl TransactionsInner {
 
     fn deadline(&self) -> Duration {
         self.admission.round_trip().deadline(self.deps.deadline)
+    }
+
+    /// The time after which a request probably waits for a quorum.
+    fn patience(&self) -> Duration {
+        self.admission.round_trip().patience(self.deps.deadline / 16)
     }
 
     /// Waits for the admission of work that has existed `since` that time. `None` if it is refused.
@@ -317,6 +324,7 @@ impl Transactions {
             last_disk_full: Cell::default(),
             front_end: Default::default(),
             long_scripts: Semaphore::new(LONG_SCRIPTS_MAX),
+            handler_lanes: Default::default(),
             killable: RefCell::default(),
             renewal: Arc::new(Semaphore::new(1)),
             awaited_reservations: RefCell::default(),

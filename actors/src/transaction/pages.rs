@@ -196,6 +196,7 @@ impl BlockingSource {
             siblings.retain(|sibling| *sibling != name);
             state.parent.iter_mut().for_each(|(_, has_missed)| *has_missed = true);
             state.fetched.clear();
+            crate::common::handler_slots::release();
             let fetch = fetch(&self.deps, key, (name, &siblings), false, &mut state.fetched);
             state.error =
                 futures::executor::block_on(fetch).err().map(|error| (key.clone(), error));

@@ -9,6 +9,7 @@ use super::{
     ABANDONED, Cancellation, GROUP_KEYS_MAX, RequestWindow, TransactionsInner, TxnResults,
     driver::TxnDriver,
     following::{Follower, IsFollowed},
+    handler_lanes::LanePermit,
     key_groups::is_within_key_group,
     script_kill::KILLED,
 };
@@ -23,12 +24,13 @@ use simpledynamo_protocol::transaction::{
 use simpledynamo_protocol::{
     execution::Route,
     outcome::{CommandError, Outcome, RefusalCause},
-    overload::admission::{Demand, WaiterId},
+    overload::admission::{Demand, WAIT_MAX, WaiterId},
     time::Time,
 };
 use std::{
     cell::Cell,
     collections::{BTreeMap, BTreeSet},
+    future::pending,
     pin::pin,
     rc::Rc,
     sync::Arc,
@@ -37,7 +39,7 @@ use std::{
 use tokio::{
     sync::oneshot,
     task::spawn_local,
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 /// Groups whose callers have gone are removed only from a queue of at least this length.
@@ -383,10 +385,44 @@ impl TransactionsInner {
         self.start_batches(next);
     }
 
+    /// Runs the batch that the group `first` starts, after the wait in its lane if it has handlers.
     async fn run_batch(self: Rc<Self>, first: QueueTicket) {
+        let lane = self.queue.borrow().waiting.get(&first).and_then(|group| {
+            Some(self.handler_lanes.of(group.requests.first()?)?.enter(group.queued_at + WAIT_MAX))
+        });
+        let mut place = None;
+        if let Some(entry) = lane {
+            let Some(permit) = entry.await else { return self.refuse(first) };
+            if permit.has_waited {
+                self.queue.borrow_mut().immediate.remove(&first);
+            }
+            place = Some(Rc::new(Cell::new(Some(permit))));
+        }
+        let patience = self.patience();
+        // A batch that waits for a lock or a dead node must not stop its lane.
+        let expiry = async {
+            if let Some(place) = &place {
+                sleep(patience).await;
+                place.take();
+            }
+            pending().await
+        };
+        tokio::select! {
+            biased;
+            () = self.admit_and_execute(first, place.clone()) => {}
+            () = expiry => {}
+        }
+    }
+
+    async fn admit_and_execute(
+        self: Rc<Self>,
+        first: QueueTicket,
+        lane_permit: Option<Rc<Cell<Option<LanePermit>>>>,
+    ) {
         let Some(permit) = self.admit_batch(first).await else { return self.refuse(first) };
         let mut has_waited = !permit.waited.is_zero();
         let mut driver = self.driver(false, self.deadline());
+        driver.compute.lane_permit = lane_permit;
         driver.admission_wait.set(permit.waited);
         // Get the lease before forming the batch, so that the batch can grow during the wait.
         let keys = self.queue.borrow().locked_by(first);

@@ -1,15 +1,16 @@
 //! Overload and slow links on whole nodes: admission, write throttling, and the slow profile.
 
-use crate::seeds;
+use crate::{fixtures::Counter, seeds};
 use simpledynamo_actors::{
     common::admission::AdmissionStatus,
     harness::{Cluster, Config, Failure, Faults, Mix, Rng, Sim, WALL_START, ms, swarm::Case},
     messages::{Completed, Entry, Execute, Verdict},
     settings::Replication,
 };
+use simpledynamo_data::entity;
 use simpledynamo_protocol::{
     checker::history::Outcome,
-    command::{Command, Condition, Expiry, Reply, TtlUnit, TypedCommand},
+    command::{Command, Condition, Expiry, Reply, TtlUnit, TxnReply, TypedCommand},
     message::{Holding, Reason},
     overload::{admission::WAIT_MAX, backlog::BacklogKind},
     record::Key,
@@ -269,5 +270,20 @@ fn held_requests_do_not_lengthen_a_failover() -> Result<(), Failure> {
             println!("{seen}");
         }
     }
+    Ok(())
+}
+
+/// An unreadable message goes back to its caller's node, like one that finds the thread busy.
+#[test]
+fn a_message_that_returns_from_its_second_coordinator_is_suspect() -> Result<(), Failure> {
+    let mut t = Config::new(1).with::<Counter>().start();
+    let key = entity::key("counter", "a");
+    let first = t.holders("counter/a")?[0];
+    let caller = t.ids().into_iter().find(|id| *id != first).unwrap();
+    let ask = entity::call_once(&key, "Add", b"[", b"id");
+    let reply = |t: &mut Sim| t.ask_key(caller, key.clone(), ask.clone());
+    assert_eq!(reply(&mut t)?, Outcome::Reply(TxnReply::Standalone.into()));
+    t.crash(first);
+    assert_eq!(reply(&mut t)?, Outcome::Reply(TxnReply::StandaloneAfterRetry.into()));
     Ok(())
 }

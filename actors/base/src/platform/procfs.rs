@@ -4,6 +4,7 @@ use nix::unistd::Pid;
 use std::{
     fs,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 /// The path of an entry, such as `self/fd`.
@@ -41,8 +42,35 @@ pub fn is_sleeping(thread: usize) -> Option<bool> {
     Some(state(&format!("self/task/{thread}"))? == 'S')
 }
 
-/// Whether all threads of a process wait.
-pub fn is_blocked(pid: Pid) -> Option<bool> {
+/// The use of the processor by a thread or a process.
+#[derive(Clone, Copy, Debug)]
+pub struct Usage {
+    /// Whether a thread computes, or waits for a core.
+    pub is_runnable: bool,
+    pub processor: Duration,
+}
+
+/// The unit of the times in `stat`, which is `USER_HZ`.
+const CLOCK_TICK: Duration = Duration::from_millis(10);
+
+fn usage(entry: &str) -> Option<Usage> {
+    let stat = read(&format!("{entry}/stat"))?;
+    let mut fields = stat.rsplit_once(") ")?.1.split(' ');
+    let is_runnable = fields.next()? == "R";
+    let user: u32 = fields.nth(10)?.parse().ok()?;
+    let system: u32 = fields.next()?.parse().ok()?;
+    Some(Usage { is_runnable, processor: CLOCK_TICK * user.saturating_add(system) })
+}
+
+/// The usage of the thread with this [id](super::thread_id).
+#[must_use]
+pub fn usage_of_thread(thread: usize) -> Option<Usage> {
+    usage(&format!("self/task/{thread}"))
+}
+
+#[must_use]
+pub fn usage_of_process(pid: Pid) -> Option<Usage> {
     let threads = numbers(&format!("{pid}/task"))?;
-    Some(threads.iter().all(|thread| state(&format!("{pid}/task/{thread}")) == Some('S')))
+    let is_runnable = threads.iter().any(|it| state(&format!("{pid}/task/{it}")) == Some('R'));
+    Some(Usage { is_runnable, ..usage(&pid.to_string())? })
 }

@@ -11,6 +11,7 @@ use crate::{
     value::{Datum, Key, Value, WallMillis},
 };
 use bytes::Bytes;
+use std::{cell::Cell, time::Duration};
 
 mod dead_letter;
 mod decline;
@@ -62,6 +63,18 @@ pub use self::{
 /// The hash in database 0 of the message types whose handlers have crashed or hung. It maps
 /// `TYPE/MESSAGE` to a description in JSON. `HDEL` releases a type.
 pub const QUARANTINE: &str = "@entities/quarantine";
+
+thread_local! {
+    /// The time of the handlers that this thread has supervised. A wait for a core does not count.
+    #[doc(hidden)]
+    pub static HANDLER_TIME: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+}
+
+#[doc(hidden)]
+#[must_use]
+pub fn is_for_entity(command: &Command) -> bool {
+    matches!(command, Command::Call(call) if call.spec().is_some_and(|it| it.group == "entity"))
+}
 
 /// The receiver of a handler's log lines.
 pub const LOG: &str = "@log";

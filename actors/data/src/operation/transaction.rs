@@ -145,6 +145,10 @@ pub enum TxnReply {
     /// The reply to `TxnStep::Peek`.
     #[doc(hidden)]
     Peeked(KeySummary),
+    /// A router's version of `Standalone` for a message to an entity that it has retried. The
+    /// message may have stopped its first coordinator. No node sends this to another.
+    #[doc(hidden)]
+    StandaloneAfterRetry,
 }
 
 /// What `TxnStep::Peek` reports of a key.

@@ -2,7 +2,13 @@
 //!
 //! Rust cannot interrupt a function, so an abandoned thread runs until its handler returns.
 
-use super::{INLINE_MAX, Watched, input::HandlerInput, threads};
+use super::{
+    INLINE_MAX, Watched,
+    input::HandlerInput,
+    own_time::{Limit, Stopwatch, TICK},
+    threads, watchdog,
+};
+use crate::platform::{self, procfs};
 use simpledynamo_data::entity::{Handled, Handler, Handling, HandlingError};
 use std::{
     sync::{
@@ -10,7 +16,7 @@ use std::{
         atomic::{AtomicBool, Ordering::Relaxed},
         mpsc::{self, RecvTimeoutError},
     },
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 pub(super) enum ThreadOutcome {
@@ -26,18 +32,18 @@ pub(super) enum ThreadOutcome {
 /// The state that a handler's thread shares with its caller.
 #[derive(Default)]
 struct Run {
-    /// The id of the thread, and the handler's start. A message would wake the caller once more.
-    began: OnceLock<(usize, Instant)>,
+    /// The id of the thread, once the handler has begun. A message would wake the caller once more.
+    thread: OnceLock<usize>,
     /// Set by the thread when it finishes, and by the caller on timeout. The first wins.
     is_over: AtomicBool,
 }
 
-/// Calls `on_slow` if the handler takes longer than [`INLINE_MAX`].
+/// Calls `on_slow` if the handler takes longer than [`INLINE_MAX`], or is abandoned.
 pub(super) fn run_on_thread(
     type_name: &'static str,
     handling: &Handling<'_>,
     handler: Handler,
-    most: Duration,
+    limit: Limit,
     on_slow: impl FnOnce(),
 ) -> ThreadOutcome {
     let (sender, receiver) = mpsc::channel();
@@ -46,8 +52,8 @@ pub(super) fn run_on_thread(
     let (stats, shared) = (handling.message.figures.clone(), run.clone());
     let (name, message) = (handling.name.to_owned(), handling.message.name);
     let task = move || {
-        let (_, began) =
-            shared.began.get_or_init(|| (crate::platform::thread_id(), Instant::now()));
+        shared.thread.get_or_init(platform::thread_id);
+        let began = Instant::now();
         let watched = Watched::background(type_name, &name, message);
         let end = work.execute(handler);
         drop(watched);
@@ -62,31 +68,34 @@ pub(super) fn run_on_thread(
     if threads::run(Box::new(task)).is_err() {
         return ThreadOutcome::NotBegun;
     }
-    let is_pending = |end: &Result<_, _>| matches!(end, Err(RecvTimeoutError::Timeout));
-    let submitted = Instant::now();
-    let mut end = receiver.recv_timeout(INLINE_MAX);
-    while is_pending(&end) && run.began.get().is_none() && submitted.elapsed() < most {
-        end = receiver.recv_timeout(INLINE_MAX);
-    }
-    let began = run.began.get().filter(|_| is_pending(&end));
-    if let Some((thread, began)) = began {
-        end = receiver.recv_timeout(INLINE_MAX.saturating_sub(began.elapsed()));
-        if super::watchdog::crashed_thread() == Some(*thread) {
+    let mut on_slow = Some(on_slow);
+    let mut stopwatch = Stopwatch::start();
+    while !stopwatch.has_reached(limit) {
+        match receiver.recv_timeout(TICK) {
+            Ok(end) => return ThreadOutcome::Ended(end),
+            Err(RecvTimeoutError::Disconnected) => return ThreadOutcome::NotBegun,
+            Err(RecvTimeoutError::Timeout) => {}
+        }
+        let thread = run.thread.get().copied();
+        if thread.is_some() && thread == watchdog::crashed_thread() {
             return ThreadOutcome::Crashed;
         }
-        if is_pending(&end) {
+        stopwatch.tick(|| thread.and_then(procfs::usage_of_thread));
+        if let Some(on_slow) =
+            on_slow.take_if(|_| stopwatch.has_reached(Limit::Own(INLINE_MAX)) && thread.is_some())
+        {
             on_slow();
-            end = receiver.recv_timeout(most.saturating_sub(INLINE_MAX));
         }
     }
-    if is_pending(&end) {
-        let given_up = &handling.message.figures.abandoned;
-        given_up.fetch_add(1, Relaxed);
-        if !run.is_over.swap(true, Relaxed) {
-            return if began.is_some() { ThreadOutcome::GivenUp } else { ThreadOutcome::NotBegun };
-        }
+    let given_up = &handling.message.figures.abandoned;
+    given_up.fetch_add(1, Relaxed);
+    if run.is_over.swap(true, Relaxed) {
         given_up.fetch_sub(1, Relaxed);
-        end = receiver.recv().map_err(|_| RecvTimeoutError::Disconnected);
+        return receiver.recv().map_or(ThreadOutcome::NotBegun, ThreadOutcome::Ended);
     }
-    end.map_or(ThreadOutcome::NotBegun, ThreadOutcome::Ended)
+    if run.thread.get().is_none() {
+        return ThreadOutcome::NotBegun;
+    }
+    on_slow.into_iter().for_each(|it| it());
+    ThreadOutcome::GivenUp
 }

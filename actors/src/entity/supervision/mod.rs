@@ -7,20 +7,23 @@
 //! Dry runs for all messages would cost too much. A client's message skips it if its variant has a
 //! clean record, its type is not in `quarantine`, and the thread has used up its time for dry
 //! runs. If such a message crashes or hangs, the `watchdog` restarts the process. A retry at
-//! another node always has a dry run, and so has every message shortly after a peer has fallen
-//! silent, so the same message cannot harm a second node.
+//! another node always has a dry run, and so has every message beside `silent_peers`, so the same
+//! message cannot harm a second node.
 //!
 //! A fork can double the memory of a program that embeds a node. Its `policy` therefore keeps only
 //! the dry runs of suspect messages, and gives the others a thread in place of a sandbox.
 //!
-//! A node's thread serves many keys, and gives a handler only `INLINE_MAX`. After that the
-//! caller's node takes over: it runs the handler in the `background`, for up to `HANDLER_MAX`.
+//! A node's thread serves many keys, and gives a handler only `INLINE_MAX`, within its
+//! `thread_budget`. Beyond these the caller's node takes over: it runs the handler in the
+//! `background`, in one of the `handler_slots`, for up to `HANDLER_MAX` of its `own_time`.
 
 mod background;
 mod input;
+mod own_time;
 mod policy;
 pub(crate) mod quarantine;
 mod sandbox;
+mod thread_budget;
 mod threads;
 mod timeouts;
 mod variants;
@@ -30,8 +33,9 @@ pub use crate::common::threads::STACK_BYTES;
 pub use policy::{DryRuns, Policy, SelfRestart};
 pub use watchdog::{Culprit, Watched, last_culprit};
 
-use crate::common::log_limit::LogLimiter;
+use crate::common::{handler_slots, log_limit::LogLimiter, silent_peers::is_wary};
 use background::{ThreadOutcome, run_on_thread};
+use own_time::Limit;
 use sandbox::DryRun;
 use simpledynamo_data::entity::EntityTypes;
 use simpledynamo_data::entity::{
@@ -45,8 +49,9 @@ use std::{
     },
     time::{Duration, Instant},
 };
+use thread_budget::BUDGET;
 use timeouts::{TIMEOUTS, Timeout, Try};
-use variants::{VariantRecord, millis, variant_of};
+use variants::{Mark, VariantRecord, millis, variant_of};
 
 /// The stack of a dry run, which must be able to read every stored value.
 const DRY_STACK_BYTES: usize = 2 * super::encoding::VALUE_STACK_BYTES;
@@ -60,8 +65,6 @@ const HANDLER_MAX: Duration = Duration::from_secs(1);
 const SLOW_FOR: Duration = Duration::from_secs(10);
 /// How long a variant that works only outside a sandbox has no dry runs.
 const BYPASS_FOR: Duration = Duration::from_secs(60);
-/// How long all messages have a dry run after a peer is suspected.
-const WARY_FOR: Duration = Duration::from_secs(10);
 /// The most abandoned threads of one message type that may still be running. A message of that type
 /// then needs a successful dry run.
 const ABANDONED_MAX: u64 = 4;
@@ -72,28 +75,10 @@ const BUDGET_DIVISOR: u32 = 100;
 const BUDGET_WINDOW: Duration = Duration::from_secs(2);
 
 static LOG: LazyLock<LogLimiter> = LazyLock::new(|| LogLimiter::of(8));
-/// The end of [`WARY_FOR`], in the unit of [`millis`].
-static WARY_UNTIL: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
-    /// The time of this thread's last command, and how long its handlers have taken. One command can
-    /// have many messages.
-    static COMMAND_TIME: Cell<(u64, Duration)> = const { Cell::new((0, Duration::ZERO)) };
     /// The time from which this thread can afford another optional dry run.
     static AFFORDABLE_FROM: Cell<Option<Instant>> = const { Cell::new(None) };
-}
-
-/// Notes that a peer has fallen silent. A message may be the cause, and its client may resend it.
-pub(crate) fn peer_suspected(entities: EntityTypes) {
-    // The suspicions of a simulated node must not make the real nodes of its process fork.
-    if entities.waiter() != Waiter::Unlimited {
-        WARY_UNTIL.store(millis(Instant::now() + WARY_FOR), Relaxed);
-    }
-}
-
-/// Whether all messages need a dry run, because a peer has recently fallen silent.
-pub(crate) fn is_wary(now: Instant) -> bool {
-    WARY_UNTIL.load(Relaxed) > millis(now)
 }
 
 /// Whether a message could cause a needless fork, because the node has not read the quarantine yet.
@@ -128,14 +113,13 @@ pub(super) fn supervise(
     if handling.waiter == Waiter::Caller {
         return message.in_background();
     }
-    let (command, spent) = COMMAND_TIME.get();
-    let spent = if command == handling.now { spent } else { Duration::ZERO };
-    if spent > INLINE_MAX {
+    let began = Instant::now();
+    if BUDGET.get().is_used_up(began) {
         return Err(HandlingError::Slow);
     }
-    let began = Instant::now();
     let end = message.inline(began);
-    COMMAND_TIME.set((handling.now, spent + began.elapsed()));
+    let ended = Instant::now();
+    BUDGET.set(BUDGET.get().spend(ended, ended - began));
     end
 }
 
@@ -157,16 +141,39 @@ impl Supervised<'_> {
         }
     }
 
+    /// Whether the message needs no dry run under any policy.
+    fn is_routine(&self, clean_runs: u64, now: Instant) -> bool {
+        let Handling { message, waiter, is_suspect, tries_left, .. } = self.handling;
+        clean_runs == CLEAN
+            && *waiter != Waiter::ThreadInDoubt
+            && !is_suspect
+            && tries_left.is_none()
+            && message.figures.is_trusted.load(Relaxed)
+            && !is_wary(now)
+    }
+
+    /// Changes the variant's count of clean runs, and keeps its mark.
+    fn count_runs(&self, change: impl FnOnce(u64) -> u64) {
+        let record = VariantRecord::load(self.record, Instant::now());
+        VariantRecord { clean_runs: change(record.clean_runs).min(CLEAN), ..record }
+            .store(self.record);
+    }
+
+    /// Counts a fast run. An incomplete one says nothing about the code after its read.
+    fn count_clean_run(&self, end: &Result<Handled, HandlingError>) {
+        if !matches!(end, Err(HandlingError::NeedsRows(_))) {
+            self.count_runs(|runs| runs + 1);
+        }
+    }
+
     fn inline(&self, now: Instant) -> Result<Handled, HandlingError> {
-        let clean_runs = match VariantRecord::load(self.record, now) {
-            VariantRecord::Fast(runs) => runs,
-            VariantRecord::SlowUntil(_) => return Err(HandlingError::Slow),
-            VariantRecord::BypassUntil(_) => return self.without_sandbox(),
-        };
-        let is_optional = clean_runs == CLEAN
-            && self.handling.waiter == Waiter::Thread
-            && self.handling.message.figures.is_trusted.load(Relaxed)
-            && !is_wary(now);
+        let VariantRecord { clean_runs, mark } = VariantRecord::load(self.record, now);
+        match mark {
+            None => {}
+            Some((Mark::Slow, _)) => return Err(HandlingError::Slow),
+            Some((Mark::Bypass, _)) => return self.without_sandbox(),
+        }
+        let is_optional = self.is_routine(clean_runs, now);
         let affordable_from = AFFORDABLE_FROM.get();
         if is_optional && affordable_from.is_some_and(|from| from > now) {
             return self.run_here(now);
@@ -180,13 +187,14 @@ impl Supervised<'_> {
         if !self.may_fork(now) {
             let end = self.without_sandbox();
             charge();
-            let clean_runs = match end {
+            match end {
                 // One timeout of a variant that has been fast may come from a busy host.
-                Err(HandlingError::Slow) => (clean_runs > 0).then_some(0),
-                Err(HandlingError::NeedsRows(_)) => None,
-                _ => Some(CLEAN.min(clean_runs + 1)),
-            };
-            clean_runs.into_iter().for_each(|runs| VariantRecord::Fast(runs).store(self.record));
+                Err(HandlingError::Slow) if clean_runs > 0 => {
+                    VariantRecord::default().store(self.record);
+                }
+                Err(HandlingError::Slow) => {}
+                _ => self.count_clean_run(&end),
+            }
             return end;
         }
         if Policy::current().dry_runs == DryRuns::Suspect
@@ -196,17 +204,12 @@ impl Supervised<'_> {
             // This node has just started. The caller's node knows the quarantine, and need not fork.
             return Err(HandlingError::Slow);
         }
-        let dry_run = sandbox::dry_run(self.handling, self.handler, INLINE_MAX, false);
+        let dry_run = sandbox::dry_run(self.handling, self.handler, Limit::Elapsed(INLINE_MAX));
         charge();
         match dry_run {
             DryRun::Returned => {
                 let end = self.run_here(Instant::now());
-                let is_unchanged =
-                    VariantRecord::load(self.record, now) == VariantRecord::Fast(clean_runs);
-                // An incomplete run says nothing about the code after its read.
-                if is_unchanged && !matches!(end, Err(HandlingError::NeedsRows(_))) {
-                    VariantRecord::Fast(CLEAN.min(clean_runs + 1)).store(self.record);
-                }
+                self.count_clean_run(&end);
                 end
             }
             DryRun::Unavailable if is_optional => self.run_here(Instant::now()),
@@ -219,7 +222,7 @@ impl Supervised<'_> {
                 }
                 // One timeout of a variant that has been fast may come from a busy host.
                 if clean_runs > 0 {
-                    VariantRecord::Fast(0).store(self.record);
+                    self.count_runs(|_| 0);
                 } else {
                     self.slow("takes longer than 50 ms");
                 }
@@ -229,7 +232,7 @@ impl Supervised<'_> {
     }
 
     fn without_sandbox(&self) -> Result<Handled, HandlingError> {
-        match self.on_thread(INLINE_MAX) {
+        match self.on_thread(Limit::Elapsed(INLINE_MAX)) {
             ThreadOutcome::Ended(end) => end,
             ThreadOutcome::Crashed => Err(self.fault(watchdog::CRASH, RefusalCause::Permanent)),
             ThreadOutcome::NotBegun => Err(HandlingError::Slow),
@@ -242,7 +245,7 @@ impl Supervised<'_> {
 
     /// Runs a handler that has had no successful dry run. A thread protects the node from a hang, but
     /// a crash restarts the process.
-    fn on_thread(&self, limit: Duration) -> ThreadOutcome {
+    fn on_thread(&self, limit: Limit) -> ThreadOutcome {
         let Handling { name, message, .. } = self.handling;
         let is_this = |it: &&Culprit| {
             it.message == message.name && it.key.split_once('/') == Some((self.type_name, name))
@@ -257,7 +260,8 @@ impl Supervised<'_> {
         }
         // A slow handler may yet crash, so no other node may run the message untried.
         run_on_thread(self.type_name, self.handling, self.handler, limit, || {
-            quarantine::raise_alarm(message)
+            self.count_runs(|_| 0);
+            quarantine::raise_alarm(message);
         })
     }
 
@@ -285,19 +289,36 @@ impl Supervised<'_> {
             None => {}
         }
         let is_deferred = timeout_of(this_try.map(Try::previous)) == Some(Timeout::InSandbox);
-        let dry_run = match VariantRecord::load(self.record, Instant::now()) {
-            VariantRecord::BypassUntil(_) => DryRun::Unavailable,
-            _ if !self.may_fork(Instant::now()) => DryRun::Unavailable,
-            _ if is_deferred => DryRun::TimedOut { was_blocked: true },
-            VariantRecord::Fast(_) | VariantRecord::SlowUntil(_) => {
-                sandbox::dry_run(self.handling, self.handler, HANDLER_MAX, true)
-            }
+        // The message may become suspect during the wait.
+        handler_slots::hold();
+        let now = Instant::now();
+        let VariantRecord { clean_runs, mark } = VariantRecord::load(self.record, now);
+        let is_bypassed = matches!(mark, Some((Mark::Bypass, _)));
+        let limit = Limit::Own(HANDLER_MAX);
+        let is_routine = self.is_routine(clean_runs, now)
+            && self.handling.message.figures.abandoned.load(Relaxed) < ABANDONED_MAX;
+        let dry_run = if is_bypassed || is_routine || !self.may_fork(now) {
+            DryRun::Unavailable
+        } else if is_deferred {
+            DryRun::TimedOut { was_blocked: true }
+        } else {
+            let is_trusted = self.handling.message.figures.is_trusted.load(Relaxed);
+            let _share = (!is_trusted).then(handler_slots::hold_distrusted);
+            sandbox::dry_run(self.handling, self.handler, limit)
         };
         let outcome = match dry_run {
             DryRun::Returned => {
-                run_on_thread(self.type_name, self.handling, self.handler, HANDLER_MAX, || ())
+                let mut is_slow = false;
+                let on_slow = || is_slow = true;
+                let outcome =
+                    run_on_thread(self.type_name, self.handling, self.handler, limit, on_slow);
+                match &outcome {
+                    ThreadOutcome::Ended(end) if !is_slow => self.count_clean_run(end),
+                    _ => self.count_runs(|_| 0),
+                }
+                outcome
             }
-            DryRun::Unavailable => self.on_thread(HANDLER_MAX),
+            DryRun::Unavailable => self.on_thread(limit),
             DryRun::Crashed(why) => return Err(self.fault(&why, RefusalCause::Permanent)),
             DryRun::TimedOut { was_blocked: false } => ThreadOutcome::GivenUp,
             // The handler may need threads that a sandbox lacks, such as those of a thread pool.
@@ -306,12 +327,11 @@ impl Supervised<'_> {
                 if !is_deferred && this_try.is_some_and(defer) {
                     return Err(self.refusal(WAITS, RefusalCause::Failure));
                 }
-                let outcome = self.on_thread(HANDLER_MAX);
+                let outcome = self.on_thread(limit);
                 this_try.into_iter().for_each(|it| TIMEOUTS.lock().remove(it));
                 if matches!(outcome, ThreadOutcome::Ended(Ok(_) | Err(HandlingError::NeedsRows(_))))
                 {
-                    VariantRecord::BypassUntil(millis(Instant::now() + BYPASS_FOR))
-                        .store(self.record);
+                    self.mark(Mark::Bypass, BYPASS_FOR);
                 }
                 outcome
             }
@@ -346,11 +366,17 @@ impl Supervised<'_> {
         self.refusal(why, cause)
     }
 
+    fn mark(&self, mark: Mark, span: Duration) {
+        let now = Instant::now();
+        let mark = Some((mark, millis(now + span)));
+        VariantRecord { mark, ..VariantRecord::load(self.record, now) }.store(self.record);
+    }
+
     /// Marks the variant as slow for [`SLOW_FOR`], and logs a warning.
     fn slow(&self, how: &str) {
         let Handling { name, message, .. } = self.handling;
         message.figures.was_slow();
-        VariantRecord::SlowUntil(millis(Instant::now() + SLOW_FOR)).store(self.record);
+        self.mark(Mark::Slow, SLOW_FOR);
         LOG.warn(|| {
             format!(
                 "{}/{}: the handler of {} {how}; a handler should only change its state and return",
@@ -363,34 +389,4 @@ impl Supervised<'_> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use simpledynamo_data::entity::{BodyForm, MessageType, SpanId};
-
-    /// A message with many reads would otherwise reach the code after them without a dry run.
-    #[test]
-    fn an_incomplete_run_does_not_count_toward_a_clean_record() {
-        let handler: Handler = |_| Err(HandlingError::NeedsRows(Default::default()));
-        // Only a suspect message has a sandbox.
-        for is_suspect in [false, true] {
-            let message = MessageType::new("Read", handler);
-            message.figures.is_trusted.store(true, Relaxed);
-            let handling = Handling {
-                name: "a",
-                now: is_suspect.into(),
-                state: None,
-                body: &[],
-                form: BodyForm::Binary,
-                message: &message,
-                waiter: Waiter::Thread,
-                is_suspect,
-                tries_left: None,
-                span: SpanId::NONE,
-                rows: None,
-            };
-            supervise("room", &handling, handler).unwrap_err();
-            let record = VariantRecord::load(message.figures.variants.of(0), Instant::now());
-            assert!(record != VariantRecord::Fast(1));
-        }
-    }
-}
+mod tests;

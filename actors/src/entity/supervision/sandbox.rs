@@ -11,7 +11,12 @@
 #![expect(unsafe_code, reason = "fork has no safe interface")]
 
 use super::{DRY_STACK_BYTES, DryRuns, Policy};
-use super::{LOG, input::HandlerInput, watchdog};
+use super::{
+    LOG,
+    input::HandlerInput,
+    own_time::{Limit, Stopwatch, TICK},
+    watchdog,
+};
 use crate::{
     common::cgroup,
     platform::{
@@ -27,13 +32,13 @@ use nix::{
     },
     unistd::{ForkResult, Pid, alarm, fork},
 };
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 use simpledynamo_data::entity::{Handler, Handling};
 use std::{
     fs,
     io::{self, ErrorKind, Read, Write},
     os::{fd::AsRawFd, unix::net::UnixStream},
-    thread,
+    panic, thread,
     time::{Duration, Instant},
 };
 
@@ -41,19 +46,14 @@ use std::{
 const DONE: u8 = 0xff;
 /// A sandbox may add half of the cgroup's free memory to its snapshot, within these bounds.
 const MEMORY_BYTES: (u64, u64) = (32 << 20, 1 << 30);
-/// How often the memory of a running handler is checked. `RLIMIT_DATA` misses the address space that
-/// an allocator has reserved before the fork.
-const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// Unless dry runs are sampled, an unused sandbox ends after this time.
 const IDLE_MAX: Duration = Duration::from_secs(1);
 /// A sandbox is replaced at this age, because its snapshot pins the pages that the node has since
 /// changed.
 const AGE_MAX: Duration = Duration::from_secs(30);
 const START_TIMEOUT: Duration = Duration::from_millis(500);
-/// A sandbox whose node has died ends a handler after this many seconds.
-const ORPHAN_SECONDS: u32 = 10;
-/// The most sandboxes that background handlers use at the same time.
-const BACKGROUND_MAX: usize = 16;
+/// A sandbox that cannot start its thread ends after this many seconds, also if its node has died.
+const START_SECONDS: u32 = 10;
 /// How much of a crashed sandbox's output is kept.
 const LAST_WORDS_BYTES: usize = 1_024;
 /// The standard library prints this before it aborts for lack of memory.
@@ -86,34 +86,16 @@ struct SandboxPool {
     idle: Vec<Sandbox>,
     /// The processes that have been told to end.
     unreaped: Vec<Pid>,
-    in_background: usize,
     /// No fork is tried until then, after one has failed.
     paused_until: Option<Instant>,
 }
 
-static POOL: Mutex<SandboxPool> = Mutex::new(SandboxPool {
-    idle: Vec::new(),
-    unreaped: Vec::new(),
-    in_background: 0,
-    paused_until: None,
-});
-static BACKGROUND_ENDED: Condvar = Condvar::new();
+static POOL: Mutex<SandboxPool> =
+    Mutex::new(SandboxPool { idle: Vec::new(), unreaped: Vec::new(), paused_until: None });
 
 /// Runs the handler in a sandbox for at most `limit`, and discards its result.
-pub(super) fn dry_run(
-    handling: &Handling<'_>,
-    handler: Handler,
-    limit: Duration,
-    is_background: bool,
-) -> DryRun {
-    let idle = {
-        let mut pool = POOL.lock();
-        if is_background {
-            BACKGROUND_ENDED.wait_while(&mut pool, |pool| pool.in_background >= BACKGROUND_MAX);
-            pool.in_background += 1;
-        }
-        pool.idle.pop()
-    };
+pub(super) fn dry_run(handling: &Handling<'_>, handler: Handler, limit: Limit) -> DryRun {
+    let idle = POOL.lock().idle.pop();
     let request = postcard::to_stdvec(&(handler as usize, HandlerInput::of(handling)));
     let run = |mut sandbox: Sandbox| {
         let outcome = sandbox.run(request.as_deref().unwrap_or_default(), limit);
@@ -127,16 +109,11 @@ pub(super) fn dry_run(
         }
         outcome
     };
-    let outcome = match idle.map(run) {
+    match idle.map(run) {
         // An idle sandbox may have been killed.
         None | Some(DryRun::Unavailable) => start().map_or(DryRun::Unavailable, run),
         Some(outcome) => outcome,
-    };
-    if is_background {
-        POOL.lock().in_background -= 1;
-        BACKGROUND_ENDED.notify_one();
     }
-    outcome
 }
 
 /// Ends old sandboxes, and reaps those that have ended. Call it periodically.
@@ -172,6 +149,7 @@ impl Sandbox {
     fn fork() -> io::Result<Sandbox> {
         let (socket, theirs) = UnixStream::pair()?;
         socket.set_write_timeout(Some(START_TIMEOUT))?;
+        socket.set_read_timeout(Some(TICK))?;
         let free = cgroup::memory().map_or(u64::MAX, |memory| memory.free);
         let memory_bytes = (free / 2).clamp(MEMORY_BYTES.0, MEMORY_BYTES.1);
         // SAFETY: the child uses only its own copy of memory, and never returns from `serve`. The C
@@ -184,14 +162,14 @@ impl Sandbox {
         let (now, snapshot_bytes) = (Instant::now(), status_bytes(pid, "RssAnon:").unwrap_or(0));
         let mut sandbox =
             Sandbox { pid, socket, forked: now, used: now, snapshot_bytes, memory_bytes };
-        if matches!(sandbox.response(START_TIMEOUT), DryRun::Returned) {
+        if matches!(sandbox.response(Limit::Own(START_TIMEOUT)), DryRun::Returned) {
             return Ok(sandbox);
         }
         POOL.lock().unreaped.push(pid);
         Err(io::Error::other("the process did not start"))
     }
 
-    fn run(&mut self, request: &[u8], limit: Duration) -> DryRun {
+    fn run(&mut self, request: &[u8], limit: Limit) -> DryRun {
         let frame = [&request.len().to_ne_bytes()[..], request].concat();
         match self.socket.write_all(&frame) {
             Ok(()) => self.response(limit),
@@ -200,14 +178,12 @@ impl Sandbox {
         }
     }
 
-    fn response(&mut self, limit: Duration) -> DryRun {
-        let (deadline, mut output, mut buffer) = (Instant::now() + limit, Vec::new(), [0; 512]);
+    fn response(&mut self, limit: Limit) -> DryRun {
+        let mut stopwatch = Stopwatch::start();
+        let mut output = Vec::new();
+        let mut buffer = [0; 512];
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let timeout = self.socket.set_read_timeout(Some(
-                left.clamp(Duration::from_millis(1), MEMORY_CHECK_INTERVAL),
-            ));
-            match timeout.and_then(|()| self.socket.read(&mut buffer)) {
+            match self.socket.read(&mut buffer) {
                 Ok(0) => return DryRun::Crashed(describe_crash(&output, self.memory_bytes)),
                 Ok(read) => output.extend(buffer.iter().take(read)),
                 Err(error)
@@ -222,6 +198,7 @@ impl Sandbox {
                 output = OUT_OF_MEMORY.into();
             }
             output.drain(..output.len().saturating_sub(LAST_WORDS_BYTES));
+            // `RLIMIT_DATA` misses the address space that an allocator has reserved before the fork.
             if status_bytes(self.pid, "RssAnon:") > Some(self.snapshot_bytes + self.memory_bytes) {
                 let _ = kill(self.pid, Signal::SIGKILL);
                 return DryRun::Crashed(describe_crash(
@@ -229,8 +206,10 @@ impl Sandbox {
                     self.memory_bytes,
                 ));
             }
-            if left.is_zero() {
-                let was_blocked = procfs::is_blocked(self.pid) == Some(true);
+            stopwatch.tick(|| procfs::usage_of_process(self.pid));
+            if stopwatch.has_reached(limit) {
+                let was_blocked =
+                    procfs::usage_of_process(self.pid).is_some_and(|it| !it.is_runnable);
                 // The stream has not ended, so the pid is still this sandbox's.
                 let _ = kill(self.pid, Signal::SIGKILL);
                 return DryRun::TimedOut { was_blocked };
@@ -255,16 +234,26 @@ fn describe_crash(output: &[u8], memory_bytes: u64) -> String {
 /// The main function of a sandbox.
 fn serve(socket: UnixStream, memory_bytes: u64) -> ! {
     isolate(&socket, memory_bytes);
-    alarm::set(ORPHAN_SECONDS);
-    let worker = thread::Builder::new().stack_size(DRY_STACK_BYTES);
-    let _ = worker.spawn(move || serve_requests(socket)).map(thread::JoinHandle::join);
+    alarm::set(START_SECONDS);
+    let mut hang_up = libc::pollfd { fd: socket.as_raw_fd(), events: 0, revents: 0 };
+    let worker = thread::Builder::new().stack_size(DRY_STACK_BYTES).spawn(move || {
+        let _ = panic::catch_unwind(|| serve_requests(socket));
+        exit()
+    });
+    // A handler that never returns must end with its node, which closes the socket.
+    // SAFETY: the pointer is that of one valid entry.
+    while worker.is_ok() && unsafe { libc::poll(&raw mut hang_up, 1, -1) } < 0 {}
+    exit()
+}
+
+fn exit() -> ! {
     // SAFETY: `_exit` runs none of the parent's exit handlers.
     unsafe { libc::_exit(0) }
 }
 
 fn serve_requests(mut socket: UnixStream) -> io::Result<()> {
+    alarm::cancel();
     loop {
-        alarm::cancel();
         socket.write_all(&[DONE])?;
         let mut length = 0_usize.to_ne_bytes();
         socket.read_exact(&mut length)?;
@@ -275,7 +264,6 @@ fn serve_requests(mut socket: UnixStream) -> io::Result<()> {
         // SAFETY: only the parent has the socket. It sent the address of a `Handler`, and this
         // process has the same code at the same addresses.
         let handler = unsafe { std::mem::transmute::<usize, Handler>(address) };
-        alarm::set(ORPHAN_SECONDS);
         drop(input.execute(handler));
     }
 }

@@ -5,7 +5,8 @@ use crate::{
     commands::execution::{CommandResult, Execution, Stop},
     common::{args::SYNTAX, number::integer},
     entity::{
-        Handled, HandlerRefusal, Handling, HandlingError, RefusalCause, TABLES_DISABLED, Waiter,
+        HANDLER_TIME, Handled, HandlerRefusal, Handling, HandlingError, RefusalCause,
+        TABLES_DISABLED, Waiter,
     },
     frame::Frame,
     types::{
@@ -15,10 +16,7 @@ use crate::{
     },
 };
 use bytes::Bytes;
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
 /// No further run begins once the earlier ones have taken this long, like one slow handler.
 const RUNS_TIME_MAX: Duration = Duration::from_secs(1);
@@ -45,15 +43,13 @@ pub(super) fn run_with_rows(
     let directory = Arc::clone(tables.directory());
     let mut loaded = Arc::new(LoadedRows { directory, ..LoadedRows::default() });
     let mut budget = ReadBudget::default();
-    let mut spent = Duration::ZERO;
+    let before = HANDLER_TIME.get();
     loop {
-        let began = (handling.waiter != Waiter::Unlimited).then(Instant::now);
         let queries = match handler(&Handling { rows: Some(&loaded), ..handling }) {
             Err(HandlingError::NeedsRows(queries)) => queries,
             result => return Ok(result),
         };
-        spent += began.map_or(Duration::ZERO, |began| began.elapsed());
-        if spent > RUNS_TIME_MAX {
+        if HANDLER_TIME.get() > before + RUNS_TIME_MAX {
             return failure(SLOW_READS.to_owned());
         }
         let answers = &mut Arc::make_mut(&mut loaded).answers;
