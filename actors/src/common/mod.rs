@@ -3,5 +3,6 @@
 pub(crate) mod handler_slots;
 pub mod shards;
 pub(crate) mod silent_peers;
+pub(crate) mod turn_budget;
 
 pub use simpledynamo_base::common::*;

@@ -251,6 +251,7 @@ impl Writer {
                 // Yield, so that runnable threads can add to the batch. This saves a quarter of the
                 // syncs on busy cores, and costs nothing on idle ones.
                 std::thread::yield_now();
+                crate::common::turn_budget::end_turn();
                 let result = self.gather().and_then(|()| self.settle(&replica));
                 if let Err(error) = result.and_then(|()| self.hold_blocking()) {
                     return self.fatal.store(&error);

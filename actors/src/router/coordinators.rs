@@ -6,14 +6,39 @@ use crate::{
     messages::{FromNode, Phase},
     settings::Replication,
 };
+use simpledynamo_data::entity::{self, EntityTypes, Invocation, Waiter};
 use simpledynamo_protocol::{
-    message::{Answer, Message, Outcome, Reason, RingEpoch},
+    command::Command,
+    message::{Answer, Message, Outcome, Reason, Request, RingEpoch},
+    overload::handler_queue::Notice,
     ring::NodeId,
 };
+use std::time::Duration;
+
+/// The expected time of a message type that has not run yet.
+const FIRST_HANDLER_TIME: Duration = Duration::from_millis(5);
+/// A request with more handlers than fit into this time returns to its caller's node.
+const EXPECTED_MAX: Duration = Duration::from_millis(50);
 
 /// A peer counts as responsive for this many request timeouts after its last answer. In a large ring, a
 /// busy node hears from most peers only a few times a second.
 const RESPONSIVE_TIMEOUTS: u32 = 10;
+
+/// The time for which a request's handlers will probably take the thread. It is 0 in a simulation.
+fn expected_time(entities: EntityTypes, request: &Request) -> Duration {
+    if entities.waiter() == Waiter::Unlimited {
+        return Duration::ZERO;
+    }
+    let time_of = |it: &Invocation| {
+        let message = entities.find(entity::names(&it.key)?.0)?.message(&it.message)?;
+        Some(message.figures.inline_time().unwrap_or(FIRST_HANDLER_TIME))
+    };
+    entity::invocations(&request.command)
+        .iter()
+        .filter_map(time_of)
+        .sum::<Duration>()
+        .min(EXPECTED_MAX)
+}
 
 impl Router {
     /// With chains a learner may coordinate: it can be the tail of one range long before it has
@@ -50,8 +75,46 @@ impl Router {
         silent.extend(self.suspected.iter().copied().chain(self.routing.overdue(self.now.mono)));
     }
 
+    /// Passes a request on, unless it must wait for the handlers before it.
+    #[inline]
+    pub(super) fn coordinate(&mut self, delivery: FromNode) {
+        let Message::Request(request) = &delivery.message else { return };
+        if !matches!(request.command, Command::Call(_))
+            || self.handlers.admits(self.now.mono, expected_time(self.settings.entities, request))
+        {
+            return self.pass_on(delivery);
+        }
+        let FromNode { from, message: Message::Request(request), cause, .. } = delivery else {
+            return;
+        };
+        if let Some(refusal) = self.handlers.push(self.now.mono, request, (from, cause)) {
+            self.notify(refusal);
+        }
+    }
+
+    /// Lets the next waiting messages pass, and tells the routers of the others.
+    pub(super) fn advance_handlers(&mut self) {
+        let (now, entities) = (self.now.mono, self.settings.entities);
+        for notice in self.handlers.notices(now) {
+            self.notify(notice);
+        }
+        while let Some((request, (from, cause))) =
+            self.handlers.pop(now, |request| expected_time(entities, request))
+        {
+            self.pass_on(FromNode { from, message: request.into(), cause, epoch: 0 });
+        }
+    }
+
+    fn notify(&self, (router, message): Notice) {
+        if router == self.me {
+            self.deps.router.put(FromNode { from: router, message, cause: Cause::NONE, epoch: 0 });
+        } else {
+            self.deps.bridge.send(router, &message, Cause::NONE);
+        }
+    }
+
     /// Passes a request to its coordinator or chain, or refuses it.
-    pub(super) fn coordinate(&mut self, mut delivery: FromNode) {
+    fn pass_on(&mut self, mut delivery: FromNode) {
         let Message::Request(request) = &mut delivery.message else { return };
         if delivery.from != self.me {
             self.pool.set_position(&mut request.key);

@@ -18,6 +18,7 @@ use crate::{
         peer_status::PeerStatuses,
         shards::{Heartbeat, YieldCounter},
         silent_peers::{self, PeerEvent},
+        turn_budget,
     },
     coordinator::{CoordinatorDeps, CoordinatorShared},
     detector::Detector,
@@ -36,7 +37,10 @@ use simpledynamo_data::{entity, value::database::is_reserved};
 use simpledynamo_protocol::{
     command::{Command, Reply, TxnReply},
     message::{self, Reason, Request},
-    overload::admission::{Decision, Permits},
+    overload::{
+        admission::{Decision, Permits},
+        handler_queue::HandlerQueue,
+    },
     record::{Key, ballot::Stamp, dedup::OpId},
     ring::NodeId,
     routing::{self, Routing, Step},
@@ -121,6 +125,8 @@ pub struct Router {
     deps: Rc<CoordinatorDeps>,
     detector: Addr<Detector>,
     pool: CoordinatorPool,
+    /// Has the sender and the cause of each request.
+    handlers: HandlerQueue<(NodeId, Cause)>,
     incarnation: u64,
     heartbeat: Option<Arc<Heartbeat>>,
     full_disks: FullDisks,
@@ -189,6 +195,7 @@ impl Router {
             now: Now::default(),
             suspected: BTreeSet::new(),
             pool: CoordinatorPool::new(deps.clone(), shared, coordinators),
+            handlers: HandlerQueue::default(),
             deps,
             detector,
             incarnation,
@@ -508,6 +515,7 @@ impl Router {
     }
 
     fn tick(&mut self) {
+        turn_budget::end_turn();
         self.deps.recorder.rest();
         self.refresh();
         let now = self.now.mono;
@@ -527,6 +535,7 @@ impl Router {
         self.list_silent_peers();
         self.pool.retire(now);
         self.pool.wake(now);
+        self.advance_handlers();
         self.report_finished();
         self.rotate_watermarks();
         self.abandon_unwanted();

@@ -19,6 +19,8 @@ pub struct MessageStats {
     refused: AtomicU64,
     slow: AtomicU64,
     micros: AtomicU64,
+    /// The moving average of the time on a node's thread, in microseconds. 0 before the first.
+    inline_micros: AtomicU64,
     unreadable: Mutex<Option<(WallMillis, String)>>,
     pub variants: VariantRecords,
     /// Whether this node knows that the message type is not in quarantine.
@@ -61,6 +63,21 @@ impl MessageStats {
 
     pub(super) fn add_time(&self, took: Duration) {
         self.micros.fetch_add(u64::try_from(took.as_micros()).unwrap_or(u64::MAX), Relaxed);
+    }
+
+    /// Notes for how long a message has taken a node's thread, with its dry run.
+    #[doc(hidden)]
+    pub fn note_inline_time(&self, took: Duration) {
+        let took = u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1);
+        let before = self.inline_micros.load(Relaxed);
+        let mean = if before == 0 { took } else { before - before / 4 + took / 4 };
+        self.inline_micros.store(mean, Relaxed);
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn inline_time(&self) -> Option<Duration> {
+        Some(self.inline_micros.load(Relaxed)).filter(|it| *it > 0).map(Duration::from_micros)
     }
 
     /// Counts a handler call that exceeded the time limit for blocking a node's thread.

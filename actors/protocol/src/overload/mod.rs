@@ -7,6 +7,7 @@ pub mod admission;
 pub mod backlog;
 pub mod batch_limit;
 pub mod fair_share;
+pub mod handler_queue;
 pub mod hold;
 mod lane;
 pub mod pacing;

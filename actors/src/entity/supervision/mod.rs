@@ -14,7 +14,7 @@
 //! the dry runs of suspect messages, and gives the others a thread in place of a sandbox.
 //!
 //! A node's thread serves many keys, and gives a handler only `INLINE_MAX`, within its
-//! `thread_budget`. Beyond these the caller's node takes over: it runs the handler in the
+//! `turn_budget`. Beyond these the caller's node takes over: it runs the handler in the
 //! `background`, in one of the `handler_slots`, for up to `HANDLER_MAX` of its `own_time`.
 
 mod background;
@@ -23,7 +23,6 @@ mod own_time;
 mod policy;
 pub(crate) mod quarantine;
 mod sandbox;
-mod thread_budget;
 mod threads;
 mod timeouts;
 mod variants;
@@ -33,7 +32,7 @@ pub use crate::common::threads::STACK_BYTES;
 pub use policy::{DryRuns, Policy, SelfRestart};
 pub use watchdog::{Culprit, Watched, last_culprit};
 
-use crate::common::{handler_slots, log_limit::LogLimiter, silent_peers::is_wary};
+use crate::common::{handler_slots, log_limit::LogLimiter, silent_peers::is_wary, turn_budget};
 use background::{ThreadOutcome, run_on_thread};
 use own_time::Limit;
 use sandbox::DryRun;
@@ -49,7 +48,6 @@ use std::{
     },
     time::{Duration, Instant},
 };
-use thread_budget::BUDGET;
 use timeouts::{TIMEOUTS, Timeout, Try};
 use variants::{Mark, VariantRecord, millis, variant_of};
 
@@ -113,13 +111,14 @@ pub(super) fn supervise(
     if handling.waiter == Waiter::Caller {
         return message.in_background();
     }
-    let began = Instant::now();
-    if BUDGET.get().is_used_up(began) {
+    if turn_budget::is_used_up() {
         return Err(HandlingError::Slow);
     }
+    let began = Instant::now();
     let end = message.inline(began);
-    let ended = Instant::now();
-    BUDGET.set(BUDGET.get().spend(ended, ended - began));
+    let took = began.elapsed();
+    turn_budget::spend(took);
+    handling.message.figures.note_inline_time(took.min(INLINE_MAX));
     end
 }
 

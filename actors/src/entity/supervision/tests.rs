@@ -48,7 +48,7 @@ fn an_incomplete_run_does_not_count_toward_a_clean_record() {
         [(Waiter::Thread, false), (Waiter::Thread, true), (Waiter::Caller, true)]
     {
         let message = trusted(|_| Err(HandlingError::NeedsRows(Default::default())));
-        BUDGET.take();
+        turn_budget::end_turn();
         run(&message, waiter, is_suspect);
         assert_eq!(record_of(&message).clean_runs, 0);
     }
