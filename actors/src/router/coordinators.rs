@@ -6,39 +6,16 @@ use crate::{
     messages::{FromNode, Phase},
     settings::Replication,
 };
-use simpledynamo_data::entity::{self, EntityTypes, Invocation, Waiter};
 use simpledynamo_protocol::{
     command::Command,
-    message::{Answer, Message, Outcome, Reason, Request, RingEpoch},
-    overload::handler_queue::Notice,
+    message::{Answer, Message, Outcome, Reason, RingEpoch},
+    overload::handler_queue::{Notice, expected_time},
     ring::NodeId,
 };
-use std::time::Duration;
-
-/// The expected time of a message type that has not run yet.
-const FIRST_HANDLER_TIME: Duration = Duration::from_millis(5);
-/// A request with more handlers than fit into this time returns to its caller's node.
-const EXPECTED_MAX: Duration = Duration::from_millis(50);
 
 /// A peer counts as responsive for this many request timeouts after its last answer. In a large ring, a
 /// busy node hears from most peers only a few times a second.
 const RESPONSIVE_TIMEOUTS: u32 = 10;
-
-/// The time for which a request's handlers will probably take the thread. It is 0 in a simulation.
-fn expected_time(entities: EntityTypes, request: &Request) -> Duration {
-    if entities.waiter() == Waiter::Unlimited {
-        return Duration::ZERO;
-    }
-    let time_of = |it: &Invocation| {
-        let message = entities.find(entity::names(&it.key)?.0)?.message(&it.message)?;
-        Some(message.figures.inline_time().unwrap_or(FIRST_HANDLER_TIME))
-    };
-    entity::invocations(&request.command)
-        .iter()
-        .filter_map(time_of)
-        .sum::<Duration>()
-        .min(EXPECTED_MAX)
-}
 
 impl Router {
     /// With chains a learner may coordinate: it can be the tail of one range long before it has
@@ -80,7 +57,9 @@ impl Router {
     pub(super) fn coordinate(&mut self, delivery: FromNode) {
         let Message::Request(request) = &delivery.message else { return };
         if !matches!(request.command, Command::Call(_))
-            || self.handlers.admits(self.now.mono, expected_time(self.settings.entities, request))
+            || self
+                .handlers
+                .admits(self.now.mono, expected_time(self.settings.entities, &request.command))
         {
             return self.pass_on(delivery);
         }
@@ -99,7 +78,7 @@ impl Router {
             self.notify(notice);
         }
         while let Some((request, (from, cause))) =
-            self.handlers.pop(now, |request| expected_time(entities, request))
+            self.handlers.pop(now, |request| expected_time(entities, &request.command))
         {
             self.pass_on(FromNode { from, message: request.into(), cause, epoch: 0 });
         }

@@ -7,10 +7,12 @@
 
 use super::hold::Hold;
 use crate::{
+    command::Command,
     message::{Answer, Message, Outcome, Reason, Request},
     ring::NodeId,
     time::Time,
 };
+use simpledynamo_data::entity::{self, EntityTypes, Invocation, Waiter};
 use std::{collections::VecDeque, time::Duration};
 
 /// A message with a shorter handler costs less than its round, and never waits.
@@ -21,6 +23,30 @@ const BURST: Duration = Duration::from_millis(5);
 const REST_DIVISOR: u32 = 10;
 /// More than the admission windows of a large ring at rest.
 const WAITING_MAX: usize = 16_384;
+
+/// The expected time of a message type that has not run at this node.
+const FIRST_TIME: Duration = Duration::from_millis(4);
+/// A command with more handlers than fit into this time returns to its caller's node.
+const EXPECTED_MAX: Duration = Duration::from_millis(50);
+
+/// The time for which a command's handlers will probably take a thread. It is 0 in a simulation.
+#[must_use]
+pub fn expected_time(entities: EntityTypes, command: &Command) -> Duration {
+    if entities.waiter() == Waiter::Unlimited {
+        return Duration::ZERO;
+    }
+    let time_of = |it: &Invocation| {
+        let message = entities.find(entity::names(&it.key)?.0)?.message(&it.message)?;
+        Some(message.figures.inline_time().unwrap_or(FIRST_TIME))
+    };
+    entity::invocations(command).iter().filter_map(time_of).sum::<Duration>().min(EXPECTED_MAX)
+}
+
+/// Whether a command's coordinator may be late because of handlers, so that a hedge would only
+/// repeat them.
+pub(crate) fn is_costly(entities: EntityTypes, command: &Command) -> bool {
+    expected_time(entities, command) >= BURST
+}
 
 /// `T` is the caller's data about a request.
 #[derive(Debug)]
@@ -109,9 +135,7 @@ impl<T> HandlerQueue<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        command::Command, message::Holding, overload::hold::HOLD_MAX, record::dedup::OpId,
-    };
+    use crate::{message::Holding, overload::hold::HOLD_MAX, record::dedup::OpId};
 
     const TICK: Duration = Duration::from_millis(5);
 

@@ -26,7 +26,10 @@ pub use step::{PeerRole, Step, Verdict};
 use crate::{
     command::Command,
     message::{Answer, Finished, Outcome, Reason, Request},
-    overload::round_trip::{RoundTrip, RoundTrips},
+    overload::{
+        handler_queue::is_costly,
+        round_trip::{RoundTrip, RoundTrips},
+    },
     pages::PageAccess,
     record::{Key, ballot::Stamp, dedup::OpId},
     ring::{NodeId, RangeId, Ring, chain_config::Config as Chain, map::Range},
@@ -283,6 +286,7 @@ impl Routing {
         self.by_key.insert((key.prefix(), seq));
         let (first, skipped) =
             (replicas.first().copied(), self.overdue_replica(now, seq, &replicas, &suspected));
+        let skipped = skipped.filter(|_| !is_costly(self.config.entities, &command));
         let pending = Pending {
             key,
             command,
@@ -490,6 +494,7 @@ impl Routing {
         let is_queried = |node| pending.reading.as_ref().is_some_and(|it| it.waits_for(node));
         let to = free.min_by_key(|node| (is_queried(*node), self.is_overdue(now, *node)));
         let timeout = pending.attempts.first().map_or(now, |it| it.sent + self.timeout_of(it.to));
+        let to = to.filter(|_| !is_costly(self.config.entities, &pending.command));
         if let Some(to) = to.filter(|_| self.hedge.spend()) {
             self.hedges += 1;
             self.send_attempt(now, seq, (to, false), None, out);

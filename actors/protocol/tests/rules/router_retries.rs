@@ -1,6 +1,7 @@
 //! The router's retries: backoff, deadlines, stalls, hedging and resending after a reconnect.
 
 use crate::fixtures::router_config;
+use simpledynamo_data::entity::{self, EntityType, EntityTypes, HandlingError, MessageType};
 use simpledynamo_protocol::{
     command::{Command, Condition, Expiry, Reply},
     message::{Answer, Holding, Outcome, Reason, Request},
@@ -284,6 +285,35 @@ fn a_late_request_at_a_silent_node_is_hedged_once() {
     assert_eq!(std::mem::take(&mut fx.steps), [timed_out]);
     fx.routing.wake(ms(900), |_| false, &mut fx.steps);
     assert!(fx.steps.is_empty(), "each timeout is reported once");
+}
+
+#[test]
+fn a_message_with_a_slow_handler_is_not_hedged() {
+    for (handler_millis, attempts) in [(1, 2), (10, 1)] {
+        let message = MessageType::new("Price", |_| Err(HandlingError::Newer));
+        message.figures.note_inline_time(Duration::from_millis(handler_millis));
+        let cart =
+            EntityType { name: "cart", version: 0, messages: vec![message], show: |_, _| None };
+        let entities = EntityTypes::new([cart]).unwrap().bounded();
+        let hedge = Duration::from_millis(10);
+        let ring = Ring::new([1, 2, 3].map(NodeId), 3);
+        let key = entity::key("cart", "a");
+        let replicas = ring.replicas_of(&key);
+        let config = Config { hedge, entities, ..router_config(DEADLINE) };
+        let routing = Routing::new(ROUTER, 1, ring, config);
+        let mut fx = Fixture { routing, replicas, steps: Vec::new() };
+        let ask = |fx: &mut Fixture, mono| {
+            let command = entity::command_once(&key, "Price", b"", b"id");
+            let now = Now { mono, wall: WALL, micros: 0, steady: WALL };
+            fx.routing.submit(now, key.clone(), command, |_| false, &mut fx.steps)
+        };
+        ask(&mut fx, ms(0));
+        let first = fx.take_requests().pop().unwrap();
+        fx.answer(ms(1), &first, done());
+        let op = ask(&mut fx, ms(100));
+        fx.routing.wake(ms(150), |_| false, &mut fx.steps);
+        assert_eq!(fx.routing.attempts(op), attempts);
+    }
 }
 
 #[test]
