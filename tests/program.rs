@@ -92,6 +92,10 @@ const TESTS: &[(&str, fn())] = &[
         service::a_stop_finishes_the_task_the_jobs_and_the_tells,
     ),
     (
+        "the_readiness_probes_fail_from_the_signal_on",
+        service::the_readiness_probes_fail_from_the_signal_on,
+    ),
+    (
         "lost_tells_and_a_failed_task_change_the_exit_code",
         service::lost_tells_and_a_failed_task_change_the_exit_code,
     ),

@@ -396,6 +396,7 @@ async fn serve(
             None
         }
     };
+    running.begin_stop();
     if !matches!(broken, Some(NodeFault::Node(_))) {
         program.stop_at_once().await;
     }

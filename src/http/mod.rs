@@ -1,7 +1,8 @@
 //! The read-only HTTP server: health, status, metrics and the web page.
 //!
 //! - `/health`: 200 while the process runs.
-//! - `/ready`: 200 while the node can serve all of its ranges, otherwise 503 with the reason.
+//! - `/ready`: 200 while the node can serve all of its ranges and is not stopping, otherwise 503
+//!   with the reason.
 //! - `/in-sync`: like `/ready`, but the node must also vote and have its data.
 //! - `/status`: [`StatusPage`] as JSON.
 //! - `/metrics`: Prometheus metrics.
@@ -148,6 +149,8 @@ pub struct HttpSettings {
     pub tls: Option<TlsPort>,
     /// See [`StatusPage::settings`].
     pub start_settings: std::collections::BTreeMap<String, String>,
+    /// Becomes true at the first step of a stop. The server runs until the last one.
+    pub is_stopping: watch::Receiver<bool>,
 }
 
 #[derive(Clone)]
@@ -215,7 +218,10 @@ fn routes(state: HttpState) -> Router {
         let state = (state.clone(), access);
         routes.layer(axum::middleware::from_fn_with_state(state, auth::user))
     };
-    let probes = Router::new().route("/ready", get(ready)).route("/in-sync", get(in_sync));
+    let probes = Router::new()
+        .route("/ready", get(ready))
+        .route("/in-sync", get(in_sync))
+        .route_layer(axum::middleware::map_response_with_state(state.clone(), unless_stopping));
     for_users(checked(site::routes()).merge(probes), Access::Readiness)
         .merge(for_users(checked(view::user_routes()), Access::OwnKeys))
         .merge(for_users(stats.merge(checked(view::load_routes())), Access::Statistics))
@@ -227,6 +233,14 @@ fn routes(state: HttpState) -> Router {
         })
         .layer(axum::middleware::map_response(auth::security_headers))
         .with_state(state)
+}
+
+/// A program's own server closes at the first step of a stop, so a load balancer must leave then.
+async fn unless_stopping(State(state): State<HttpState>, response: Response) -> Response {
+    if *state.settings.is_stopping.borrow() {
+        return (StatusCode::SERVICE_UNAVAILABLE, "this node is stopping\n").into_response();
+    }
+    response
 }
 
 async fn ready(State(state): State<HttpState>) -> Response {

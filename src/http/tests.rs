@@ -111,6 +111,7 @@ fn settings(me: SocketAddr, password: Option<&str>) -> HttpSettings {
     let nodes = vec![node(5, me), node(6, gone), node(7, me)];
     HttpSettings {
         start_settings: Default::default(),
+        is_stopping: watch::channel(false).1,
         me: NodeId(5),
         dir: std::path::PathBuf::new(),
         quorums: QuorumRules {

@@ -123,6 +123,8 @@ pub struct RunningNode {
     dir: PathBuf,
     stopper: Stopper,
     front_ends: JoinSet<io::Result<()>>,
+    is_stopping: watch::Sender<bool>,
+    /// Ends the front ends.
     stop: watch::Sender<bool>,
     /// The tasks that keep the configuration and the ring map current.
     tasks: JoinSet<()>,
@@ -190,6 +192,7 @@ async fn start_node(
     if let Err(error) = renew_cookie(&dir, me.client, &users) {
         log::warn!("cannot write the authentication cookie in {}: {error}", dir.display());
     }
+    let is_stopping = watch::Sender::new(false);
     let (stop, stopped) = watch::channel(false);
     let (nodes, nodes_rx) = watch::channel(cluster.nodes.clone());
     let announced = watch::Sender::new(cluster.announced_nodes());
@@ -203,6 +206,7 @@ async fn start_node(
         entities,
         tls: http_tls,
         start_settings: cluster.start_settings(),
+        is_stopping: is_stopping.subscribe(),
     };
     if settings.workers > 0 {
         log::info!("keys are spread over {}", plural(handle.execute.count(), "worker"));
@@ -268,6 +272,7 @@ async fn start_node(
         dir,
         stopper,
         front_ends,
+        is_stopping,
         stop,
         tasks,
         _pid_file: pid_file,
@@ -309,6 +314,11 @@ impl RunningNode {
         } else {
             ServeError::Other(what)
         })
+    }
+
+    /// Makes the readiness probes fail. The node goes on serving.
+    pub(crate) fn begin_stop(&self) {
+        self.is_stopping.send_replace(true);
     }
 
     /// Shuts down cleanly: first the front ends, then the node.
@@ -388,6 +398,7 @@ async fn serve(
             NodeFault::Removed => Ok(()),
         },
     };
+    running.begin_stop();
     log::info!("stopping");
     systemd::stopping(cluster.stop_time());
     let stop = async move {

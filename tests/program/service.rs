@@ -189,6 +189,20 @@ pub(crate) fn a_stop_finishes_the_task_the_jobs_and_the_tells() {
     assert!(!site.path("short-began").exists());
 }
 
+pub(crate) fn the_readiness_probes_fail_from_the_signal_on() {
+    let mut site = Site::single("stop_timeout = \"10m\"");
+    let probe = |site: &Site, path| site.0.get_with("1", path, "").unwrap();
+    until("the node is in sync", || probe(&site, "/in-sync").0 == 200);
+    site.0.signal("program", Signal::SIGTERM);
+    site.await_file("stopping");
+    for path in ["/ready", "/in-sync"] {
+        assert_eq!(probe(&site, path), (503, "this node is stopping\n".to_owned()), "{path}");
+    }
+    assert_eq!(probe(&site, "/health").0, 200);
+    site.touch("tell");
+    assert_eq!(site.0.exit_code("program"), Some(0));
+}
+
 pub(crate) fn lost_tells_and_a_failed_task_change_the_exit_code() {
     let mut site = Site::of(&[1, 2, 3], "stop_timeout = \"1s\"");
     site.touch("tell");
