@@ -51,3 +51,9 @@ fn an_ignored_test_is_in_the_long_tier_or_manual() {
     }
     assert_no_findings("docs/testing.md has the rules of the long tier", found);
 }
+
+/// By default, systemd sends SIGTERM to every process of a unit.
+#[test]
+fn the_systemd_unit_spares_the_child_processes_of_jobs() {
+    assert!(read("packaging/dynamo@.service").lines().any(|line| line == "KillMode=mixed"));
+}
