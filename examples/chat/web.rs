@@ -27,6 +27,7 @@ const STOP_GRACE: Duration = Duration::from_secs(2);
 const BODY_BYTES: usize = 32 * 1024;
 /// A UUID fits.
 const IDEMPOTENCY_KEY_CHARS: usize = 64;
+const OWN_HOSTS: [&str; 2] = ["127.0.0.1", "localhost"];
 
 type Reply<T> = Result<T, (StatusCode, String)>;
 
@@ -101,13 +102,25 @@ pub(crate) async fn follow(ring: Ring, room: String) -> Result<impl Stream<Item 
     Ok(stream::iter([Update::Newest(newest)]).chain(live))
 }
 
+/// Prevents DNS rebinding. A foreign page whose name resolves to this host sends no `Origin` with a
+/// GET, but its name as `Host`.
+async fn check_host(request: Request, next: Next) -> Response {
+    let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
+    let name = host.map(|host| host.rsplit_once(':').map_or(host, |(name, _port)| name));
+    if name.is_some_and(|name| OWN_HOSTS.iter().any(|own| name.eq_ignore_ascii_case(own))) {
+        return next.run(request).await;
+    }
+    (StatusCode::MISDIRECTED_REQUEST, "address the messenger as 127.0.0.1 or localhost")
+        .into_response()
+}
+
 /// Refuses the requests of foreign pages, and lets the pages of other nodes read the responses.
 async fn cors(State(ports): State<Vec<u16>>, request: Request, next: Next) -> Response {
     let Some(origin) = request.headers().get(header::ORIGIN).cloned() else {
         return next.run(request).await;
     };
     let is_own = |host| ports.iter().any(|port| origin == format!("http://{host}:{port}"));
-    if !is_own("127.0.0.1") && !is_own("localhost") {
+    if !OWN_HOSTS.into_iter().any(is_own) {
         return (StatusCode::FORBIDDEN, "only this cluster's pages have access").into_response();
     }
     let allowed = HeaderValue::from_static("content-type, idempotency-key");
@@ -150,6 +163,7 @@ pub(crate) async fn serve(
         .route("/rooms/{room}/events", get(events))
         .layer(DefaultBodyLimit::max(BODY_BYTES))
         .layer(middleware::from_fn_with_state(Vec::from_iter(ports.into_values()), cors))
+        .layer(middleware::from_fn(check_host))
         .with_state(ring);
     tokio::select! {
         end = axum::serve(listener, routes).with_graceful_shutdown(stopping.clone()) => Ok(end?),

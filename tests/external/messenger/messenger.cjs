@@ -6,6 +6,7 @@ const assert = require("node:assert/strict");
 const { execFile, spawn } = require("node:child_process");
 const { once } = require("node:events");
 const fs = require("node:fs");
+const http = require("node:http");
 const net = require("node:net");
 const { setTimeout: pause } = require("node:timers/promises");
 const { promisify } = require("node:util");
@@ -256,6 +257,10 @@ async function test(browser, address) {
     assert.equal((await say("x".repeat(40_000))).status, 413);
     assert.equal((await say("no key", { "Idempotency-Key": "" })).status, 400);
     assert.equal((await say("foreign", { Origin: `http://127.0.0.1:${nodes.get(5562).http}` })).status, 403);
+    for (const Host of ["other.example", "localhost.other.example:80"]) {
+      const [response] = await once(http.get(`${url(5562)}/rooms/lounge/lines?before=9`, { headers: { Host } }), "response");
+      assert.equal(response.resume().statusCode, 421);
+    }
     await exchange(ann, "nothing came in between");
   });
 
