@@ -1,7 +1,7 @@
 // @ts-check
 // The page shows a range of a room's rows without a gap. Live lines extend it at the end, and the
 // history at the start. Users' text reaches the document only as `textContent`.
-/* global document, location, window, EventSource */
+/* global document, location, window */
 
 /** @typedef {[key: number, line: {name: string, text: string, time: number, joins: boolean}]} Row */
 
@@ -13,13 +13,14 @@ const ROOMS_POLL_MS = 3_000;
 const $ = (/** @type {string} */ id) => /** @type {HTMLInputElement} */ (document.getElementById(id));
 const nodes = Object.entries(JSON.parse($("ports").textContent));
 const url = (/** @type {number} */ index) => `http://127.0.0.1:${nodes[index % nodes.length][1]}`;
+const events = new window.SharedWorker("events.js").port;
 const report = (/** @type {unknown} */ text) => void ($("notice").textContent = String(text));
 
 let node = Math.max(0, nodes.findIndex(([, port]) => String(port) === location.port));
 let room = "";
 let listed = "";
 let shown = { first: 1, last: 0, isLoading: false };
-let disconnect = () => {};
+let timer = /** @type {ReturnType<typeof setTimeout> | undefined} */ (undefined);
 let sending = /** @type {Promise<unknown>} */ (Promise.resolve());
 
 /** @type {(tag: string, textContent: string, properties?: object) => HTMLElement} */
@@ -92,29 +93,35 @@ async function loadOlder() {
   view.scrollTop = view.scrollHeight - fromEnd;
 }
 
-/** Opens the room's event stream, and moves to the next node when it ends or falls silent. */
-function connect() {
-  disconnect();
-  const events = new EventSource(`${url(node)}/rooms/${room}/events`);
-  let timer = setTimeout(moveOn, SILENCE_MS);
-  disconnect = () => {
-    events.close();
-    clearTimeout(timer);
-  };
-  function moveOn() {
-    disconnect();
-    Object.assign($("status"), { textContent: "reconnecting", className: "" });
-    node = (node + 1) % nodes.length;
-    timer = setTimeout(connect, RETRY_MS);
-  }
-  events.onerror = moveOn;
-  events.onopen = () => Object.assign($("status"), { textContent: `node ${nodes[node][0]}`, className: "live" });
-  events.onmessage = ({ data }) => {
-    clearTimeout(timer);
-    timer = setTimeout(moveOn, SILENCE_MS);
-    receive(JSON.parse(data));
-  };
+/** Replaces the pending step.
+ * @type {(step: () => void, delay: number) => void} */
+function schedule(step, delay) {
+  clearTimeout(timer);
+  timer = setTimeout(step, delay);
 }
+
+/** Has the worker follow the room at the current node. */
+function connect() {
+  events.postMessage({ room, node, url: url(node) });
+  schedule(moveOn, SILENCE_MS);
+}
+
+/** Moves to the next node, because the stream has ended or the room is silent. */
+function moveOn() {
+  Object.assign($("status"), { textContent: "reconnecting", className: "" });
+  node = (node + 1) % nodes.length;
+  schedule(connect, RETRY_MS);
+}
+
+events.onmessage = (/** @type {MessageEvent} */ { data }) => {
+  if (data.room !== room) return;
+  // Another tab may have moved the stream.
+  node = data.node;
+  if (data.type === "Closed") return moveOn();
+  Object.assign($("status"), { textContent: `node ${nodes[node][0]}`, className: "live" });
+  schedule(moveOn, SILENCE_MS);
+  receive(data);
+};
 
 async function listRooms() {
   const listing = request("/rooms", undefined, Date.now() + ROOMS_POLL_MS).then((it) => it.json());
@@ -162,6 +169,8 @@ $("history").onscroll = () => $("history").scrollTop < 100 && loadOlder();
 $("older").onclick = loadOlder;
 $("name").value = sessionStorage.name ?? "";
 window.onhashchange = enterRoom;
+window.onpagehide = () => events.postMessage(null);
+window.onpageshow = ({ persisted }) => persisted && connect();
 setInterval(listRooms, ROOMS_POLL_MS);
 enterRoom();
 export {};

@@ -13,7 +13,11 @@ use axum::{
 use futures::{Stream, StreamExt, stream};
 use serde::Serialize;
 use simpledynamo::{Failed, Ring, Stopping};
-use std::{collections::BTreeMap, error::Error, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    error::Error,
+    time::Duration,
+};
 use tokio::{
     net::TcpListener,
     time::{sleep, timeout},
@@ -21,6 +25,8 @@ use tokio::{
 
 /// An idle stream has an event this often, so that the page notices a node that hangs.
 const HEARTBEAT: Duration = Duration::from_secs(2);
+/// The pause before a room whose updates have ended is followed again.
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// A stop waits this long for requests in flight. The page repeats the others.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 /// The longest line fits, even if JSON escapes each character.
@@ -86,7 +92,7 @@ pub(crate) enum Update {
 }
 
 /// Returns a room's newest lines, and then each new one. The stream ends at a gap in the topic, or
-/// if this node has lost its quorum. The page then opens a new one.
+/// if this node has lost its quorum.
 pub(crate) async fn follow(ring: Ring, room: String) -> Result<impl Stream<Item = Update>, Failed> {
     // The position is read first: a line that the history lacks is published after it.
     let topic = ring.topic(LIVE, &room);
@@ -100,6 +106,38 @@ pub(crate) async fn follow(ring: Ring, room: String) -> Result<impl Stream<Item 
         Some((Update::Live(rows), (topic, subscription)))
     });
     Ok(stream::iter([Update::Newest(newest)]).chain(live))
+}
+
+#[derive(Serialize)]
+struct RoomUpdate {
+    room: String,
+    #[serde(flatten)]
+    update: Update,
+}
+
+/// Follows a room, and starts again after each gap or failure. An unavailable room is silent, and
+/// does not end the event stream that it shares with others.
+fn keep_following(ring: Ring, room: String) -> impl Stream<Item = RoomUpdate> {
+    let name = room.clone();
+    let attempts = stream::iter([Duration::ZERO]).chain(stream::repeat(RETRY_DELAY));
+    let attempts = attempts.then(move |delay| {
+        let updates = follow(ring.clone(), room.clone());
+        async move {
+            sleep(delay).await;
+            stream::iter(updates.await).flatten()
+        }
+    });
+    attempts.flatten().map(move |update| RoomUpdate { room: name.clone(), update })
+}
+
+/// Merges the updates of rooms whose names are separated by commas.
+fn follow_all(ring: &Ring, names: &str) -> Reply<impl Stream<Item = RoomUpdate> + use<>> {
+    let names = BTreeSet::from_iter(names.split(','));
+    if names.len() > ROOMS_MAX {
+        return Err(invalid(format!("a stream has at most {ROOMS_MAX} rooms")));
+    }
+    let one = |name: &str| Ok(keep_following(ring.clone(), room_name(Path(name.into()))?).boxed());
+    names.into_iter().map(one).collect::<Reply<Vec<_>>>().map(stream::select_all)
 }
 
 /// Prevents DNS rebinding. A foreign page whose name resolves to this host sends no `Origin` with a
@@ -149,8 +187,8 @@ pub(crate) async fn serve(
     let page = include_str!("page.html").replace("PORTS", &serde_json::to_string(&ports)?);
     let file = |kind, text: &'static str| get(([(header::CONTENT_TYPE, kind)], text));
     let stop = stopping.clone();
-    let events = move |State(ring): State<Ring>, room: Path<String>| async move {
-        let updates = follow(ring, room_name(room)?).await.map_err(unavailable)?;
+    let events = move |State(ring): State<Ring>, Path(rooms): Path<String>| async move {
+        let updates = follow_all(&ring, &rooms)?;
         let events = updates.take_until(stop).map(|update| Event::default().json_data(update));
         Reply::Ok(Sse::new(events))
     };
@@ -158,6 +196,7 @@ pub(crate) async fn serve(
         .route("/", get(Html(page)))
         .route("/page.css", file("text/css", include_str!("page.css")))
         .route("/page.js", file("text/javascript", include_str!("page.js")))
+        .route("/events.js", file("text/javascript", include_str!("events.js")))
         .route("/rooms", get(rooms).post(create))
         .route("/rooms/{room}/lines", get(history).post(say))
         .route("/rooms/{room}/events", get(events))

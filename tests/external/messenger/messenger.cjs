@@ -82,18 +82,18 @@ async function sayAll(texts) {
 /** Runs in the page, and lets the test lose responses and events on their way to the page's code. */
 function addFaults() {
   const faults = (window.faults = { responsesToLose: 0, isAway: false, lostEvents: 0, streams: 0 });
-  const { fetch, EventSource } = window;
+  const { fetch, SharedWorker } = window;
   window.fetch = async (address, options) => {
     const response = await fetch(address, options);
     if (options.method !== "POST" || !response.ok || faults.responsesToLose === 0) return response;
     faults.responsesToLose--;
     throw new TypeError("the response is lost");
   };
-  window.EventSource = class extends EventSource {
-    constructor(address) {
-      super(address);
-      faults.streams++;
-      this.addEventListener("message", (event) => {
+  window.SharedWorker = class extends SharedWorker {
+    constructor(script) {
+      super(script);
+      this.port.addEventListener("message", (event) => {
+        if (event.data.type === "Newest") faults.streams++;
         if (!faults.isAway) return;
         faults.lostEvents++;
         event.stopImmediatePropagation();
@@ -102,8 +102,9 @@ function addFaults() {
   };
 }
 
-async function open(browser, name, address) {
-  const page = await (await browser.createBrowserContext()).newPage();
+/** Opens a tab, by default in a browser profile of its own. */
+async function open(browser, name, address, context) {
+  const page = await (context ?? (await browser.createBrowserContext())).newPage();
   page.on("pageerror", (error) => exceptions.push(error.message));
   await page.setViewport({ width: 760, height: 400 });
   await page.evaluateOnNewDocument(addFaults);
@@ -190,6 +191,24 @@ async function test(browser, address) {
     await exchange(ann, "sent three times");
     await exchange(ann, "sent once");
     assert.equal((await faults(ann)).responsesToLose, 0);
+  });
+
+  await step("twenty tabs of one browser get the lines of their rooms, also after a kill", async () => {
+    const context = await browser.createBrowserContext();
+    const tabs = [];
+    for (let index = 0; index < 20; index++) {
+      tabs.push(await open(browser, "tab", `${url(5560)}/#room-${index % 10}`, context));
+    }
+    const sayInEach = async (round, earlier) => {
+      for (const [index, tab] of tabs.slice(10).entries()) await submit(tab, "#text", `${round} ${index}`);
+      for (const [index, tab] of tabs.entries()) await shows(tab, [...earlier, round].map((it) => `${it} ${index % 10}`));
+    };
+    await sayInEach("before", []);
+    const id = await nodeOf(tabs[0]);
+    await chat("kill", id);
+    await sayInEach("after", ["before"]);
+    await context.close();
+    await restart(id);
   });
 
   await step("open streams do not delay a stop, and the page moves", async () => {
