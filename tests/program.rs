@@ -103,6 +103,10 @@ const TESTS: &[(&str, fn())] = &[
         "nodes_that_stop_together_wait_for_the_last_tell",
         service::nodes_that_stop_together_wait_for_the_last_tell,
     ),
+    (
+        "a_program_without_descriptors_leaves_its_node_running",
+        service::a_program_without_descriptors_leaves_its_node_running,
+    ),
     ("the_operator_sees_jobs_lags_and_restarts", service::the_operator_sees_jobs_lags_and_restarts),
     (
         "a_deep_state_stays_usable_on_every_thread",

@@ -79,6 +79,13 @@ pub(crate) struct Registrations {
 }
 
 impl Registrations {
+    #[cfg(feature = "cli")]
+    pub(crate) fn has_code(&self) -> bool {
+        let Registrations { entities, jobs, actors, tasks } = self;
+        *entities != EntityTypes::NONE
+            || !(jobs.is_empty() && actors.is_empty() && tasks.is_empty())
+    }
+
     /// Starts the program's jobs, actors and tasks. Must be called on the node's thread.
     pub(crate) fn serve(
         self,

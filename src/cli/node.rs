@@ -82,6 +82,7 @@ pub(super) fn run(
         let _pid_file = PidFile::claim(&paths.pid_file(arguments.id));
         wait_for_space(&paths.node_dir(arguments.id), bytes);
     }
+    server::raise_file_limit(registrations.has_code());
     let entities = registrations.entities;
     let main = move || {
         server::block_on(async move {

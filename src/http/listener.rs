@@ -9,6 +9,7 @@
 use crate::tls::{MaybeTlsStream, TlsPort};
 use axum::serve::Listener;
 use futures::task::AtomicWaker;
+use simpledynamo_actors::bridge::net;
 use std::{
     collections::BTreeMap,
     io,
@@ -31,6 +32,8 @@ use tokio::{
 /// How long an unanswered request protects its connection from eviction. The server starts every
 /// response within this time.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause after an error, which would otherwise repeat at once.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 pub(super) struct BoundedListener {
     listener: TcpListener,
@@ -134,7 +137,13 @@ impl Listener for BoundedListener {
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (TrackedStream, SocketAddr) {
-        let (stream, address) = Listener::accept(&mut self.listener).await;
+        // A liveness probe must not fail because the program has used up its descriptors.
+        let (stream, address) = loop {
+            match net::accept(&self.listener).await {
+                Ok(accepted) => break accepted,
+                Err(_) => sleep(ACCEPT_PAUSE).await,
+            }
+        };
         let stream = match &self.acceptor {
             Some(acceptor) => acceptor.accept(stream),
             None => MaybeTlsStream::Plain(stream),

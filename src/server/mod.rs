@@ -36,7 +36,6 @@ use crate::{
     tls::{self, TlsPorts},
     users::Users,
 };
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use simpledynamo_actors::{
     bridge::net::{self, Tcp},
     common::{
@@ -149,6 +148,7 @@ pub(crate) async fn start(
 ) -> Result<RunningNode, ServeError> {
     let Startup { cluster, id, data_dir, .. } = startup;
     logger::init_embedded(cluster.level, *id, &node_dir(data_dir, *id).join("log"));
+    raise_file_limit(true);
     start_node(startup, entities, RunBy::Join).await
 }
 
@@ -165,7 +165,7 @@ async fn start_node(
     // The catalog may have other users.
     users.confirm_until(tokio::time::Instant::now());
     let mut settings = Settings { entities, ..startup.settings()? };
-    settings.limits.clients = raise_file_limit(settings.limits.clients)?;
+    settings.limits.clients = fit_clients(settings.limits.clients)?;
     let dir = node_dir(data_dir, id);
     let pid_file = claim(id, &dir)?;
     if let Err(error) = permissions::make_private(&dir) {
@@ -439,17 +439,17 @@ pub(crate) fn free_bytes(dir: &Path) -> Option<u64> {
     Some(platform::disk_space(dir).ok()?.free)
 }
 
-/// Raises the open file limit for `clients` connections, and returns how many clients fit within
-/// the system's hard limit. Must run before the store opens, because it sizes itself by the limit.
-fn raise_file_limit(clients: usize) -> Result<usize, ServeError> {
-    let needed = FileBudget::needed(clients);
-    let raised = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(now, hard)| {
-        let to = (needed as u64).min(hard).max(now);
-        setrlimit(Resource::RLIMIT_NOFILE, to, hard)
-    });
-    if let Err(error) = raised {
+/// Must run before the store opens, because it sizes itself by the limit. `has_code` tells whether
+/// the process runs a program's own code beside the node.
+pub(crate) fn raise_file_limit(has_code: bool) {
+    if let Err(error) = open_files::raise_limit(has_code) {
         log::warn!("cannot raise the open file limit: {error}");
     }
+}
+
+/// Returns how many of `clients` connections fit within the open file limit.
+fn fit_clients(clients: usize) -> Result<usize, ServeError> {
+    let needed = FileBudget::needed(clients);
     let Some(files) = open_files::allowed() else { return Ok(clients) };
     let left = FileBudget::of(files).map_err(|minimum| {
         let what = format!("the system allows this process {files} open files");

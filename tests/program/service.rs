@@ -12,7 +12,7 @@ use std::{
     error::Error,
     fs,
     path::Path,
-    process::ExitCode,
+    process::{Command, ExitCode},
     time::{Duration, Instant},
 };
 
@@ -89,10 +89,24 @@ async fn await_file(file: String, cx: JobCx) -> Result<(), Box<dyn Error>> {
     Ok(cx.ring.get::<Till>("jobs").tell(Add(1))?)
 }
 
+/// Takes every descriptor that becomes free, as a server with many waiting connections does.
+async fn leak_descriptors() {
+    let mut files = Vec::new();
+    loop {
+        files.extend(std::iter::from_fn(|| fs::File::open("/dev/null").ok()));
+        // A directory needs no descriptor.
+        fs::create_dir_all("exhausted").unwrap();
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
 /// At node 1, waits for the file `tell` during a stop, and then sends tells.
 async fn serve(ring: Ring, id: u32, stopping: Stopping) -> Result<(), Box<dyn Error>> {
     if Path::new("fail").exists() {
         return Err("the port is in use".into());
+    }
+    if id == 1 && Path::new("leak").exists() {
+        tokio::spawn(leak_descriptors());
     }
     stopping.clone().await;
     assert!(stopping.has_begun());
@@ -238,6 +252,33 @@ pub(crate) fn nodes_that_stop_together_wait_for_the_last_tell() {
     site.start_service("service up");
     assert_eq!(site.count("task"), TELLS);
     assert!(site.end(Signal::SIGTERM));
+}
+
+pub(crate) fn a_program_without_descriptors_leaves_its_node_running() {
+    let mut site = Site::of(&[1, 2, 3], "");
+    site.touch("leak");
+    let script = "ulimit -Sn 256; ulimit -Hn 512; exec ./service node 1";
+    site.0.spawn("1", Command::new("sh").args(["-c", script]));
+    site.0.await_log("1", "is up");
+    site.await_file("exhausted");
+    let open = fs::read_dir(format!("/proc/{}/fd", site.0.pid("1"))).unwrap().count();
+    assert!(open > 256, "the limit was not raised: {open} files are open");
+
+    // Without node 3, each write needs node 1, which must connect to a peer and flush a memtable.
+    for id in ["2", "3"] {
+        site.0.spawn(id, &mut site.command(&format!("service node {id}")));
+    }
+    site.0.wait_in_sync();
+    site.0.kill("3");
+    let mut client = site.0.client("2");
+    let value = "v".repeat(1_000_000);
+    for key in 0..8 {
+        assert_eq!(client.ask(&format!("SET {key} {value}")), "+OK");
+    }
+    assert_eq!(site.0.get("1", "/health"), "ok\n");
+    let tables = || fs::read_dir(site.path("data/1/store/keyspaces/1/tables")).unwrap().count();
+    until("a flush", || tables() > 1);
+    assert!(site.0.is_running("1") && !site.0.log("1").contains("ERROR"));
 }
 
 pub(crate) fn the_operator_sees_jobs_lags_and_restarts() {

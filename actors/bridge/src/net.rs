@@ -4,12 +4,13 @@
 //! [`super::BridgeHandle`].
 
 use simpledynamo_base::{
+    common::open_files::with_reserve,
     platform,
     settings::address::{Address, Host},
 };
 use socket2::{SockRef, TcpKeepalive};
 use std::{
-    future::Future,
+    future::{Future, poll_fn},
     io,
     net::{Ipv6Addr, SocketAddr},
     time::Duration,
@@ -51,9 +52,19 @@ pub fn bind_address(address: Address) -> SocketAddr {
     }
 }
 
+fn socket_for(address: SocketAddr) -> io::Result<TcpSocket> {
+    with_reserve(if address.is_ipv4() { TcpSocket::new_v4 } else { TcpSocket::new_v6 })
+}
+
+/// Accepts a connection even if only reserved descriptors are free. The caller must limit its
+/// connections.
+pub async fn accept(listener: &TcpListener) -> io::Result<(TcpStream, SocketAddr)> {
+    poll_fn(|context| with_reserve(|| listener.poll_accept(context))).await
+}
+
 /// `[::]` includes IPv4, whatever the system's default is.
 pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    let socket = socket_for(address)?;
     if address.is_ipv6() {
         SockRef::from(&socket).set_only_v6(false)?;
     }
@@ -113,11 +124,11 @@ impl Net for Tcp {
 
     async fn accept(&self, listener: &mut TcpListener) -> io::Result<(TcpStream, SocketAddr)> {
         // Nagle's algorithm stays on: the accepting side sends only handshake packets.
-        listener.accept().await.map(|(stream, from)| (stream, canonical(from)))
+        accept(listener).await.map(|(stream, from)| (stream, canonical(from)))
     }
 
     async fn connect(&self, to: SocketAddr, _: Host) -> io::Result<TcpStream> {
-        let stream = TcpStream::connect(to).await?;
+        let stream = socket_for(to)?.connect(to).await?;
         // The link already batches frames, so the kernel must not delay them.
         stream.set_nodelay(true)?;
         keep_alive(&stream)?;

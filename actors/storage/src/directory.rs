@@ -5,6 +5,7 @@
 //! and syncing the directory. A crash leaves either the old or the new content.
 
 use super::StoreError;
+use simpledynamo_base::common::open_files::with_reserve_or_wait;
 use std::{
     fs::{self, File, OpenOptions, TryLockError},
     io::{Read, Seek, Write},
@@ -88,7 +89,7 @@ fn sync_parent(path: &Path) -> Result<(), StoreError> {
 
 /// Makes the directory's entries durable.
 pub(super) fn sync(directory: &Path) -> Result<(), StoreError> {
-    File::open(directory)
+    with_reserve_or_wait(|| File::open(directory))
         .and_then(|directory| directory.sync_all())
         .map_err(|e| StoreError::io(directory, "sync", e))
 }
@@ -96,7 +97,7 @@ pub(super) fn sync(directory: &Path) -> Result<(), StoreError> {
 /// Atomically and durably replaces the content of `file`.
 pub(super) fn replace(file: &Path, text: &[u8]) -> Result<(), StoreError> {
     let temporary = file.with_extension("new");
-    let written = File::create(&temporary).and_then(|mut to| {
+    let written = with_reserve_or_wait(|| File::create(&temporary)).and_then(|mut to| {
         to.write_all(text)?;
         to.sync_all()
     });

@@ -5,6 +5,7 @@
 
 use super::{DataDir, StoreError, directory};
 use serde::{Deserialize, Serialize};
+use simpledynamo_base::common::open_files::with_reserve_or_wait;
 use simpledynamo_data::value::database::is_reserved;
 use simpledynamo_data::value::{
     Value,
@@ -375,8 +376,8 @@ impl IdentityLocation {
 
 pub(super) fn read(path: &Path) -> Result<Option<String>, StoreError> {
     let mut text = String::new();
-    let read =
-        fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_string(&mut text));
+    let read = with_reserve_or_wait(|| fs::File::open(path))
+        .and_then(|file| file.take(FILE_BYTES_MAX).read_to_string(&mut text));
     match read {
         Ok(_) => Ok(Some(text)),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -411,7 +412,7 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<IdentityFile, StoreError>
 fn random_id() -> Result<u64, StoreError> {
     let source = Path::new("/dev/urandom");
     let mut bytes = [0; 8];
-    fs::File::open(source)
+    with_reserve_or_wait(|| fs::File::open(source))
         .and_then(|mut file| file.read_exact(&mut bytes))
         .map_err(|e| StoreError::io(source, "read", e))?;
     Ok(u64::from_le_bytes(bytes).max(1))

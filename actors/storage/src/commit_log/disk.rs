@@ -6,6 +6,7 @@
 #[cfg(test)]
 use super::power_cut::{FileOperation, record};
 use crate::{StoreError, directory};
+use simpledynamo_base::common::open_files::with_reserve_or_wait;
 use std::{
     fs::{self, File, OpenOptions},
     io,
@@ -23,20 +24,22 @@ pub(super) struct SegmentFile {
 
 impl SegmentFile {
     pub(super) fn create(path: &Path) -> io::Result<SegmentFile> {
-        let file = File::create(path)?;
+        let file = with_reserve_or_wait(|| File::create(path))?;
         #[cfg(test)]
         record(FileOperation::Create(path.into()));
         Ok(SegmentFile::new(file, path))
     }
 
     pub(super) fn open(path: &Path) -> io::Result<SegmentFile> {
-        Ok(SegmentFile::new(OpenOptions::new().write(true).open(path)?, path))
+        let file = with_reserve_or_wait(|| OpenOptions::new().write(true).open(path))?;
+        Ok(SegmentFile::new(file, path))
     }
 
     /// Opens the file with `O_DIRECT | O_DSYNC`. Returns `None` if that fails or is unsupported.
     pub(super) fn open_direct(path: &Path) -> Option<SegmentFile> {
         let flags = simpledynamo_base::platform::DIRECT_WRITES?;
-        let file = OpenOptions::new().write(true).custom_flags(flags.bits()).open(path).ok()?;
+        let open = || OpenOptions::new().write(true).custom_flags(flags.bits()).open(path);
+        let file = with_reserve_or_wait(open).ok()?;
         Some(SegmentFile {
             file,
             path: path.into(),

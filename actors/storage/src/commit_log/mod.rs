@@ -31,6 +31,7 @@ pub(super) use frame::Frame;
 use super::{StoreError, directory};
 use disk::remove;
 use segment::{AlignedBuffer, BLOCK_BYTES, Frames, Segment, SegmentHeader, TEMPORARY};
+use simpledynamo_base::common::open_files::with_reserve_or_wait;
 use simpledynamo_base::settings::{Durability, SyncMethod};
 use std::{
     ffi::OsStr,
@@ -335,7 +336,7 @@ fn segments(dir: &Path) -> Result<Vec<(u64, PathBuf)>, StoreError> {
 /// Lists the directory. A missing directory counts as empty.
 fn files(dir: &Path) -> Result<impl Iterator<Item = PathBuf>, StoreError> {
     let failed = |e| StoreError::io(dir, "read", e);
-    let entries: Vec<_> = match fs::read_dir(dir) {
+    let entries: Vec<_> = match with_reserve_or_wait(|| fs::read_dir(dir)) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
         entries => entries.and_then(Iterator::collect).map_err(failed)?,
     };

@@ -6,6 +6,7 @@
 
 mod compactor;
 mod database;
+mod descriptors;
 mod journal;
 mod manifest;
 mod reclaim;

@@ -5,27 +5,30 @@
 //! manifest after a failed sync, and cannot rewrite a single table.
 
 use super::{
+    descriptors::{lacks_descriptor, opening},
     manifest::{self, LEVELS},
     tree_error,
     version::{Entry, Run, Version},
 };
 use crate::StoreError;
 use lsm_tree::{
-    AbstractTree, Cache, Config, DescriptorTable, InternalValue, SequenceNumberCounter, Table,
-    TableId, TreeId, ValueType,
+    AbstractTree, Cache, Checksum, Config, DescriptorTable, InternalValue, SequenceNumberCounter,
+    Table, TableId, TreeId, ValueType,
     compaction::{Choice, CompactionStrategy, Input, Leveled},
     config::PinningPolicy,
     file::TABLES_FOLDER,
     table::Writer,
 };
 use parking_lot::{Mutex, RwLock};
-use simpledynamo_base::common::open_files;
+use simpledynamo_base::common::open_files::{self, with_reserve_or_wait};
 use std::{
     collections::BTreeSet,
     fs,
+    io::{self, BufRead},
     path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering},
 };
+use xxhash_rust::xxh3::Xxh3Default;
 
 const TABLE_BYTES: u64 = 64 << 20;
 /// A table is synced after each part of this size. A commit waits behind all bytes that a sync has
@@ -215,11 +218,11 @@ impl Tree {
         entries: &mut dyn Iterator<Item = Entry>,
         depth: u8,
     ) -> lsm_tree::Result<Option<Table>> {
-        let (mut writer, mut bytes) = (Writer::new(path.into(), id, depth)?, 0);
+        let (mut writer, mut bytes) = (opening(|| Writer::new(path.into(), id, depth))?, 0);
         if depth != UNPARTITIONED_LEVEL {
             writer = writer.use_partitioned_index().use_partitioned_filter();
         }
-        let file = fs::File::options().write(true).open(path)?;
+        let file = with_reserve_or_wait(|| fs::File::options().read(true).write(true).open(path))?;
         let mut synced = 0;
         while bytes < TABLE_BYTES
             && let Some(entry) = entries.next().transpose()?
@@ -231,9 +234,23 @@ impl Tree {
                 synced = bytes;
             }
         }
-        let Some((_, checksum)) = writer.finish()? else { return Ok(None) };
-        let (cache, files) = (Arc::clone(&self.cache), Some(Arc::clone(&self.files)));
-        Table::recover(path.into(), checksum, 0, self.id, cache, files, true, true).map(Some)
+        let checksum = match writer.finish() {
+            Ok(Some((_, checksum))) => checksum,
+            Ok(None) => return Ok(None),
+            // The call cannot be repeated. Only its last step opens a file, to sync the folder.
+            Err(error) if lacks_descriptor(&error) => {
+                let folder = self.folder.join(TABLES_FOLDER);
+                with_reserve_or_wait(|| fs::File::open(&folder))?.sync_all()?;
+                checksum_of(&file)?
+            }
+            Err(error) => return Err(error),
+        };
+        drop(file);
+        let recover = || {
+            let (cache, files) = (Arc::clone(&self.cache), Some(Arc::clone(&self.files)));
+            Table::recover(path.into(), checksum, 0, self.id, cache, files, true, true)
+        };
+        opening(recover).map(Some)
     }
 
     /// Makes a change durable, and then visible. After a failure the directory may have either version,
@@ -273,6 +290,32 @@ pub(super) fn size(entry: &InternalValue) -> u64 {
     (entry.key.user_key.len() + entry.value.len()) as u64
 }
 
+/// The checksum that lsm-tree's writer returns for a table file.
+fn checksum_of(file: &fs::File) -> io::Result<Checksum> {
+    let mut reader = io::BufReader::new(file);
+    let mut hasher = Xxh3Default::new();
+    while let bytes @ [_, ..] = reader.fill_buf()? {
+        hasher.update(bytes);
+        let length = bytes.len();
+        reader.consume(length);
+    }
+    Ok(Checksum::from_raw(hasher.digest128()))
+}
+
 fn delete_when_unused(table: &Table) {
     table.is_deleted.store(true, Ordering::Release);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_checksum_of_a_file_is_that_of_its_writer() {
+        let dir = tempfile::tempdir().unwrap();
+        let tree = Tree::open(dir.path(), 1 << 20).unwrap();
+        tree.flush(vec![(b"k", Some(&vec![7; 100_000]))]).unwrap();
+        let table = tree.version().tables().next().unwrap().clone();
+        assert_eq!(checksum_of(&fs::File::open(&*table.path).unwrap()).unwrap(), table.checksum());
+    }
 }

@@ -1,5 +1,6 @@
 //! Versions: the table files of the tree at one moment. A version is immutable, and keeps its files.
 
+use super::descriptors::{lacks_descriptor, opening};
 use lsm_tree::{
     InternalValue, KeyRange, SeqNo, Table, UserKey, merge::Merger,
     table::filter::standard_bloom::Builder,
@@ -58,7 +59,9 @@ impl Version {
         let hash = Builder::get_hash(key);
         let tables = self.runs.iter().filter_map(|run| run.tables.get(run.seek(key)));
         let mut tables = tables.filter(|table| **keys(table).min() <= *key);
-        tables.find_map(|table| table.get(key, SeqNo::MAX, hash).transpose()).transpose()
+        tables
+            .find_map(|table| opening(|| table.get(key, SeqNo::MAX, hash)).transpose())
+            .transpose()
     }
 
     /// The newest entry of each key in `first..end`.
@@ -67,7 +70,7 @@ impl Version {
         newest(self.runs.iter().map(|run| {
             let (tables, bounds) = (Arc::clone(&run.tables), bounds.clone());
             let within = run.seek(first)..tables.partition_point(|it| **keys(it).min() < *end);
-            let open = move |at: usize| Some(tables.get(at)?.range(bounds.clone()));
+            let open = move |at: usize| Some(range_of(tables.get(at)?.clone(), bounds.clone()));
             Box::new(within.filter_map(open).flatten()) as Entries
         }))
     }
@@ -75,7 +78,7 @@ impl Version {
     /// The newest entry of each key. Unlike [`Version::range`], this bypasses the block cache.
     pub(super) fn scan(&self) -> impl Iterator<Item = Entry> + use<> {
         let open = |table: Table| -> Entries {
-            match table.scan() {
+            match opening(|| table.scan()) {
                 Ok(entries) => Box::new(entries),
                 Err(error) => Box::new(std::iter::once(Err(error))),
             }
@@ -113,6 +116,26 @@ impl Version {
         runs.insert(at, Run { level, tables: tables.into() });
         Version::from_iter(runs)
     }
+}
+
+/// The entries of a table within the bounds. Each block may need a descriptor, and lsm-tree's
+/// iterator cannot continue after an error, so a new one resumes behind the last key.
+fn range_of(
+    table: Table,
+    (mut start, end): (Bound<UserKey>, Bound<UserKey>),
+) -> impl Iterator<Item = Entry> {
+    let mut entries = table.range((start.clone(), end.clone()));
+    std::iter::from_fn(move || {
+        let mut entry = entries.next()?;
+        if entry.as_ref().is_err_and(lacks_descriptor) {
+            let resume = || {
+                entries = table.range((start.clone(), end.clone()));
+                entries.next().transpose()
+            };
+            entry = opening(resume).transpose()?;
+        }
+        Some(entry.inspect(|entry| start = Bound::Excluded(entry.key.user_key.clone())))
+    })
 }
 
 fn newest<I: Iterator<Item = Entries>>(runs: I) -> Entries {
