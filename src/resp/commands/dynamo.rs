@@ -177,7 +177,7 @@ fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
             "ASK <key> <message> <body> [<id>], LOOK <key> <message> <body>: the same for programs, with postcard encoding",
             "ATOMIC <key> <message> <body> [<key> ...] [<id>]: sends all messages or none, for programs",
             "EXISTS <key>, DELETE <key>: tests for an entity; deletes its state, rows and timers",
-            "ROWS <key> [<table> <position> <count>]: lists an entity's tables, or returns up to 100 encoded rows of one",
+            "ROWS <key> [<table> <position> <count>]: lists an entity's tables, or returns up to 100 encoded rows or 1 MiB of one",
             "PUBLISH <key> <retention> <json>, MESSAGES <key> <position>: writes and reads a topic, for programs",
             "RETRY <id>: returns a dead letter to its sender for further tries",
             "RESUME <key> [LOCAL]: ends the pause of a restored entity or job; LOCAL runs at this node, for a key with an older coordinator",

@@ -253,6 +253,18 @@ fn a_message_that_touches_too_much_is_refused_with_the_cause() {
 }
 
 #[test]
+fn a_listing_ends_at_its_limit_in_bytes() {
+    let mut keys = rooms();
+    keys.room("a", Do::All(vec![Do::Fill(30, 60_000), Do::Fill(200, 1)])).unwrap();
+    let counts = ["0", "17", "225", "230"].map(|position| {
+        let command = commands::rows(b"room/a", [b"lines", position.as_bytes(), b"1000"]);
+        let Ok(Frame::Array(rows)) = keys.execute(&args_of(command)) else { panic!("no rows") };
+        rows.len()
+    });
+    assert_eq!(counts, [17, 100, 5, 0]);
+}
+
+#[test]
 fn rows_migrate_when_they_are_read_and_keys_never_change() {
     let mut keys = rooms();
     keys.room("a", Do::All(vec![say("one"), say("two")])).unwrap();

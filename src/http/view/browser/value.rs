@@ -241,10 +241,11 @@ async fn table_rows(
             ..ElementRow::default()
         })
     };
-    let rows =
+    let rows: Vec<_> =
         (first..).zip(array(commands.call(&read).await?)?).map(row).collect::<Browsed<_>>()?;
-    let end = first + PAGE_ELEMENTS;
-    let has_more = tables.iter().any(|it| it.name == table && it.rows > end);
+    // A reply with large rows has fewer than were asked for.
+    let end = first + rows.len();
+    let has_more = !rows.is_empty() && tables.iter().any(|it| it.name == table && it.rows > end);
     let next = has_more.then(|| format!("{table}:{end}"));
     Ok(ValuePage { rows, next, table: Some(table.to_owned()), ..ValuePage::default() })
 }

@@ -26,6 +26,8 @@ const SLOW_READS: &str =
 const INLINE_CHANGES_MAX: usize = 1_000;
 /// The most rows that `entity|rows` returns.
 const LISTED_MAX: usize = 100;
+/// The same for their bytes, unless the first row is larger.
+const LISTED_BYTES_MAX: usize = 1 << 20;
 
 /// Runs a handler until it has all the rows that it reads, and returns the last run's result.
 pub(super) fn run_with_rows(
@@ -114,10 +116,11 @@ pub(super) fn rows(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let Some((tables, (name, info))) = entity.tables.as_ref().zip(found) else {
         return Ok(Frame::Array(Vec::new()));
     };
-    let rows = tables.rows_at(name, start..end)?.into_iter().map(|(key, row)| {
-        let (version, value) = split_row(&row).ok_or(TreeError::Corrupt)?;
-        let key = Frame::text(info.key_type.show(&key));
-        Ok(Frame::Array(vec![key, Frame::count(version), Frame::bulk(value)]))
-    });
+    let rows =
+        tables.rows_within(name, start..end, LISTED_BYTES_MAX)?.into_iter().map(|(key, row)| {
+            let (version, value) = split_row(&row).ok_or(TreeError::Corrupt)?;
+            let key = Frame::text(info.key_type.show(&key));
+            Ok(Frame::Array(vec![key, Frame::count(version), Frame::bulk(value)]))
+        });
     rows.collect::<Result<_, Stop>>().map(Frame::Array)
 }

@@ -43,6 +43,8 @@ const NAME_BYTES_MAX: usize = 64;
 pub const TABLES_MAX: usize = 256;
 /// A range is read in steps of this many rows, so that large rows exceed its limit only by little.
 const READ_STEP: usize = 64;
+/// The same for a listing, which has a lower limit.
+const LIST_STEP: usize = 8;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableInfo {
@@ -165,6 +167,28 @@ impl StoredTables {
         let all = self.ranks(table);
         let rank = |position: usize| all.start + position.min(all.len());
         self.read(table, rank(positions.start)..rank(positions.end))
+    }
+
+    /// The first rows at `positions` that fit into `bytes_max`, but at least one.
+    pub(crate) fn rows_within(
+        &self,
+        table: &str,
+        positions: Range<usize>,
+        bytes_max: usize,
+    ) -> TreeResult<Vec<Row>> {
+        let mut rows = Vec::new();
+        let mut bytes = 0;
+        for start in positions.clone().step_by(LIST_STEP) {
+            let end = positions.end.min(start.saturating_add(LIST_STEP));
+            for (key, row) in self.rows_at(table, start..end)? {
+                bytes += key.len() + row.len();
+                if bytes > bytes_max && !rows.is_empty() {
+                    return Ok(rows);
+                }
+                rows.push((key, row));
+            }
+        }
+        Ok(rows)
     }
 
     fn read(&self, table: &str, ranks: Range<usize>) -> TreeResult<Vec<Row>> {
