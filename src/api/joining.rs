@@ -100,6 +100,7 @@ impl Registrations {
             clock,
             entities,
             value_bytes_max,
+            memory: cluster.memory,
             has_job_thread: true,
             recorder: None,
         };

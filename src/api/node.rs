@@ -8,8 +8,10 @@ use super::{
     requests::{ApiRequest, CommandRequest, KeysAndCursor, SCAN_ROWS, ScanRequest},
     retries::random_producer,
     ring::EmbeddedNode,
+    tells::TellQueues,
     watch,
 };
+use simpledynamo_actors::common::memory::NodeBudget;
 use simpledynamo_actors::entity::supervision::awaits_quarantine;
 use simpledynamo_actors::execution::Executor;
 use simpledynamo_actors::{
@@ -50,6 +52,7 @@ pub(crate) struct ApiSettings {
     pub(crate) clock: Clock,
     pub(crate) entities: EntityTypes,
     pub(crate) value_bytes_max: usize,
+    pub(crate) memory: NodeBudget,
     /// Whether job functions and remote actors have their own threads. False in a simulation.
     pub(crate) has_job_thread: bool,
     /// Records the commands of the returned handle and of jobs, in a simulation.
@@ -64,13 +67,15 @@ pub(crate) fn serve(
     functions: JobFunctions,
     actors: ActorRegistry,
 ) -> Result<RunningProgram, JoinError> {
-    let ApiSettings { me, clock, entities, value_bytes_max, has_job_thread, recorder } = settings;
+    let ApiSettings { me, clock, entities, value_bytes_max, memory, has_job_thread, recorder } =
+        settings;
     let spans = node.transactions.spans.clone();
     let transactions = Transactions::new(me, (&node).into(), clock, Initiator::Program);
     let executor =
         Executor::new(&transactions, Context { entities, ..Context::new(0, value_bytes_max) });
     let (requests, incoming) = mpsc::unbounded_channel();
-    let embedded = EmbeddedNode { remote: node.remote.requests.clone(), spans };
+    let tells = TellQueues::within(memory, &node.metrics.memory);
+    let embedded = EmbeddedNode { remote: node.remote.requests.clone(), spans, tells };
     let producer = recorder.as_ref().map_or_else(random_producer, |it| Ok(it.first_producer()))?;
     let ring = Ring::new(requests, runtime::Handle::current(), Some(embedded), producer);
     let ring = Ring { recorder, ..ring };

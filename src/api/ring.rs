@@ -68,6 +68,7 @@ pub(super) struct RingLink {
 /// The node that runs inside this program.
 pub(crate) struct EmbeddedNode {
     pub(super) spans: SpanLog,
+    pub(super) tells: Arc<TellQueues>,
     pub(super) remote: mpsc::UnboundedSender<RemoteRequest>,
 }
 
@@ -87,11 +88,12 @@ impl Ring {
         first_producer: u64,
     ) -> Ring {
         let remote_capacity = QueueCapacity::default();
+        let tells = embedded.as_ref().map_or_else(Arc::default, |node| Arc::clone(&node.tells));
         let link = RingLink {
             embedded,
             requests,
             runtime,
-            tells: Arc::default(),
+            tells,
             producers: Producers::new(first_producer),
             asks: Semaphore::new(client::CONCURRENCY),
             remote_capacity,

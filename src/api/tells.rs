@@ -6,6 +6,7 @@
 use super::{Failed, Ring, retries::IdempotentWrite};
 use parking_lot::Mutex;
 use simpledynamo_actors::common::log_limit::LogLimiter;
+use simpledynamo_actors::common::memory::{MemoryMeters, NodeBudget};
 use simpledynamo_data::common::error_code::ErrorCode;
 use simpledynamo_data::entity::{self, InvocationKind, fencing::FencingToken};
 use simpledynamo_protocol::{command::Command, record::Key};
@@ -24,8 +25,6 @@ use tokio::{
     time,
 };
 
-/// The limit on the memory of waiting tells.
-const QUEUED_BYTES_MAX: usize = 256 << 20;
 /// The approximate memory of a tell, apart from its key and body.
 const TELL_OVERHEAD_BYTES: usize = 256;
 /// The limits of one command with consecutive tells to an entity: their number, and their bytes.
@@ -168,6 +167,7 @@ pub(super) struct TellQueues {
     queues: Mutex<BTreeMap<Key, VecDeque<QueuedTell>>>,
     /// The memory of the tells that have not ended, and of the entries for undelivered ones.
     bytes: AtomicUsize,
+    bytes_max: usize,
     /// The number of tells that have not ended.
     pending: AtomicUsize,
     /// The number of tells that were given up, skipped or refused for lack of space.
@@ -187,6 +187,7 @@ impl Default for TellQueues {
         TellQueues {
             queues,
             bytes,
+            bytes_max: NodeBudget::default().tells(),
             pending: AtomicUsize::new(0),
             lost: AtomicUsize::new(0),
             is_closed: AtomicBool::new(false),
@@ -207,12 +208,19 @@ fn entry_bytes(key: &Key) -> usize {
 }
 
 impl TellQueues {
+    /// The queues of a program with a node, whose memory budget they share.
+    pub(super) fn within(memory: NodeBudget, meters: &MemoryMeters) -> Arc<TellQueues> {
+        let tells = Arc::new(TellQueues { bytes_max: memory.tells(), ..TellQueues::default() });
+        meters.add("tells", memory.tells(), &tells, |tells| tells.bytes.load(SeqCst) as u64);
+        tells
+    }
+
     pub(super) fn push(self: &Arc<Self>, ring: &Ring, key: Key, tell: Tell) -> Result<(), Failed> {
         if ring.link.requests.is_closed() {
             return Err(Failed::node_ended());
         }
-        if self.bytes.load(SeqCst) > QUEUED_BYTES_MAX {
-            let mib = QUEUED_BYTES_MAX >> 20;
+        if self.bytes.load(SeqCst) > self.bytes_max {
+            let mib = self.bytes_max >> 20;
             let text = format!("{mib} MiB of earlier messages are waiting: call `flush` first");
             return Err(Failed::NotHandled(text));
         }

@@ -47,7 +47,10 @@ use log::LevelFilter;
 pub use simpledynamo_actors::settings::{ReadMode, Replication, address::Address, secret::Secret};
 pub use simpledynamo_data::value::placement::Placement;
 
-use simpledynamo_actors::common::cgroup::{self, MemoryLimit};
+use simpledynamo_actors::common::{
+    cgroup::{self, MemoryLimit},
+    memory::NodeBudget,
+};
 use simpledynamo_actors::settings::{
     Durability, Flow, Limits, Peer, Settings, SyncMethod, address::Host,
 };
@@ -77,7 +80,7 @@ pub struct Environment {
     pub secret: Option<Secret>,
     /// `DYNAMO_PASSWORD`, unless empty.
     pub password: Option<Secret>,
-    /// Determines the default of `cache_bytes`.
+    /// Determines the node's memory budget, and the defaults of some limits.
     pub memory: Option<MemoryLimit>,
 }
 
@@ -189,6 +192,7 @@ pub struct Cluster {
     pub durability: Durability,
     pub sync_method: SyncMethod,
     pub limits: Limits,
+    pub memory: NodeBudget,
     pub level: LevelFilter,
     pub flow: Flow,
     /// Shared secrets for peer authentication; any one is accepted. At least one is required if any
@@ -441,6 +445,7 @@ impl Cluster {
             durability: self.durability,
             sync_method: self.sync_method,
             limits: self.limits.clone(),
+            memory: self.memory,
             flow: self.flow.clone(),
             cluster_id: self.cluster_id(),
             secrets: self.secrets.clone(),

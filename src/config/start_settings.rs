@@ -1,7 +1,6 @@
 //! The settings that a node reads only at its start, as text that can be compared with a file.
 
 use super::{Cluster, size, time};
-use simpledynamo_actors::common::cgroup;
 use std::{collections::BTreeMap, fmt::Debug};
 
 impl Cluster {
@@ -26,8 +25,6 @@ impl Cluster {
             ("value_bytes", size(self.limits.value_bytes)),
             ("key_bytes", size(self.limits.key_bytes)),
             ("frame_bytes", size(self.limits.frame_bytes)),
-            ("peer_bytes", size(self.limits.peer_bytes)),
-            ("client_output_bytes", size(self.limits.client_output_bytes)),
             ("requests", self.limits.requests.to_string()),
             ("clients", self.limits.clients.to_string()),
             ("coordinators", self.limits.coordinators.to_string()),
@@ -37,8 +34,10 @@ impl Cluster {
             ("flow_memory", size(self.flow.memory_bytes)),
             ("flow_files", size(usize::try_from(self.flow.file_bytes).unwrap_or(usize::MAX))),
         ]);
-        // Its default depends on the process.
-        if cgroup::memory().is_none() {
+        // Their defaults depend on the process.
+        if self.memory.limit.is_none() {
+            settings.insert("peer_bytes", size(self.limits.peer_bytes));
+            settings.insert("client_output_bytes", size(self.limits.client_output_bytes));
             settings.insert("cache_bytes", size(self.limits.cache_bytes));
         }
         settings.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()

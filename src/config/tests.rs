@@ -58,6 +58,7 @@ fn shipped_file_is_the_defaults() {
         })
         .collect();
     let expected = Cluster {
+        memory: NodeBudget::default(),
         file: "cluster.toml".into(),
         sentinels: nodes.iter().map(|node| (node.id, node.sentinel.unwrap())).collect(),
         name: "mymaster".to_owned(),
@@ -148,14 +149,17 @@ fn announced_addresses_are_validated() {
 }
 
 #[test]
-fn only_the_default_cache_follows_the_memory_limit() {
-    let cache_mib = |text: &str, mib: u64| {
+fn only_defaults_follow_the_memory_limit() {
+    let mebibytes = |text: &str, mib: u64| {
         let memory = Some(MemoryLimit { limit: mib << 20, free: 0 });
         let environment = Environment { memory, ..Environment::default() };
-        Cluster::parse(Path::new(""), text, &environment).unwrap().limits.cache_bytes >> 20
+        let limits = Cluster::parse(Path::new(""), text, &environment).unwrap().limits;
+        [limits.cache_bytes, limits.peer_bytes, limits.client_output_bytes].map(|it| it >> 20)
     };
-    assert_eq!([256, 1_024, 1 << 30].map(|mib| cache_mib(SHIPPED, mib)), [16, 64, 64]);
-    assert_eq!(cache_mib(&three_nodes("[limits]\ncache_bytes = \"64MiB\""), 256), 64);
+    let shipped = [32, 256, 1_024, 1 << 30].map(|mib| mebibytes(SHIPPED, mib));
+    assert_eq!(shipped, [[2, 4, 2], [16, 4, 8], [64, 16, 32], [64, 16, 32]]);
+    let explicit = "[limits]\ncache_bytes = \"64MiB\"\npeer_bytes = \"9MiB\"";
+    assert_eq!(mebibytes(&three_nodes(explicit), 256), [64, 9, 8]);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use super::{
     units::{SizeText, TimeText, size, time},
 };
 use log::LevelFilter;
-use simpledynamo_actors::common::cgroup::fit_cache;
+use simpledynamo_actors::common::memory::NodeBudget;
 use simpledynamo_actors::settings::{
     Durability, Flow, FlowMode, KEY_BYTES_MAX, Limits, SyncMethod,
     address::{Address, Host},
@@ -147,7 +147,8 @@ pub(super) fn cluster(
         durability: durability(&raw.durability)?,
         sync_method: sync_method(&raw.sync_method)?,
         workers: workers(&raw.workers)?,
-        limits: limits(&raw.limits, environment)?,
+        limits: limits(&raw.limits, NodeBudget::of(environment.memory))?,
+        memory: NodeBudget::of(environment.memory),
         level: level(&raw.logging.level)?,
         flow: flow(&raw.logging)?,
         secrets,
@@ -501,8 +502,10 @@ fn count(raw: &Setting<u32>, name: &str, default: usize) -> Checked<usize> {
     }
 }
 
-fn limits(raw: &LimitsFile, environment: &Environment) -> Checked<Limits> {
+fn limits(raw: &LimitsFile, memory: NodeBudget) -> Checked<Limits> {
     let d = Limits::default();
+    // A default shrinks with the memory limit, but not below what the other settings need.
+    let fit = |default: usize, min: usize| SizeText(memory.fit(default).max(min).min(default));
     let value = bytes(&raw.value_bytes, "value_bytes", d.value_bytes, 1, VALUE_BYTES_MAX)?;
     let key = bytes(&raw.key_bytes, "key_bytes", d.key_bytes, 1, KEY_BYTES_MAX)?;
     let frame = bytes(&raw.frame_bytes, "frame_bytes", d.frame_bytes, 1, FRAME_BYTES_MAX)?;
@@ -521,7 +524,7 @@ fn limits(raw: &LimitsFile, environment: &Environment) -> Checked<Limits> {
         );
         return fail(span_of(&raw.frame_bytes).or(span_of(&raw.value_bytes)), what);
     }
-    let peer = or(&raw.peer_bytes, SizeText(d.peer_bytes)).0;
+    let peer = or(&raw.peer_bytes, fit(d.peer_bytes, 2 * frame)).0;
     if peer < 2 * frame {
         let what = format!(
             "peer_bytes = \"{}\" must hold two frames: write at least \"{}\"",
@@ -530,7 +533,7 @@ fn limits(raw: &LimitsFile, environment: &Environment) -> Checked<Limits> {
         );
         return fail(span_of(&raw.peer_bytes).or(span_of(&raw.frame_bytes)), what);
     }
-    let output = or(&raw.client_output_bytes, SizeText(d.client_output_bytes)).0;
+    let output = or(&raw.client_output_bytes, fit(d.client_output_bytes, 2 * inline)).0;
     if output < 2 * inline {
         let what = format!(
             "client_output_bytes = \"{}\" must hold the values of two records: write at least \
@@ -548,7 +551,7 @@ fn limits(raw: &LimitsFile, environment: &Environment) -> Checked<Limits> {
         requests: count(&raw.requests, "requests", d.requests)?,
         clients: count(&raw.clients, "clients", d.clients)?,
         client_output_bytes: output,
-        cache_bytes: or(&raw.cache_bytes, SizeText(fit_cache(d.cache_bytes, environment.memory))).0,
+        cache_bytes: or(&raw.cache_bytes, fit(d.cache_bytes, 0)).0,
         coordinators: count(&raw.coordinators, "coordinators", d.coordinators)?,
     })
 }

@@ -89,6 +89,7 @@ impl Relay {
                 clock,
                 entities: settings.entities,
                 value_bytes_max: settings.limits.inline_bytes(),
+                memory: settings.memory,
                 has_job_thread: false,
                 recorder: Some(shared.recorder(Operation::JOB_CLIENT)),
             };

@@ -53,6 +53,7 @@ pub(super) struct MetricInputs<'a> {
 pub(super) fn render(inputs: &MetricInputs<'_>) -> String {
     let mut out = Exposition::default();
     node(&mut out, inputs);
+    memory(&mut out, inputs);
     requests(&mut out, inputs);
     admission(&mut out, inputs);
     entities(&mut out, inputs);
@@ -92,6 +93,19 @@ fn node(out: &mut Exposition, inputs: &MetricInputs<'_>) {
     out.gauge("dynamo_level", help, u8::from(status.in_sync));
     out.gauge("dynamo_memory_resident_bytes", "Resident memory of the process.", resident);
     out.gauge("dynamo_http_streams", "Open event streams of the web page.", streams);
+}
+
+fn memory(out: &mut Exposition, inputs: &MetricInputs<'_>) {
+    let parts = inputs.metrics.memory.read();
+    let help = "Memory that a cache, queue or index may use.";
+    let mut budgets = out.gauges("dynamo_memory_budget_bytes", help);
+    for (part, memory) in &parts {
+        budgets.sample(&[("part", part)], memory.budget);
+    }
+    let mut used = out.gauges("dynamo_memory_used_bytes", "Memory that it uses, approximately.");
+    for (part, memory) in &parts {
+        used.sample(&[("part", part)], memory.used);
+    }
 }
 
 fn ring(out: &mut Exposition, inputs: &MetricInputs<'_>) {
@@ -432,6 +446,7 @@ mod tests {
         let get = CommandKind::from(&Command::Get);
         metrics.ended(get, &Verdict::Reply(Reply::Nil), Duration::from_micros(300));
         metrics.admission_wait.record_time(Duration::from_secs(10));
+        metrics.memory.add_gauge("replies", 8);
         let peer = NodeId(7);
         let member = Member {
             id: peer,

@@ -39,7 +39,6 @@ use crate::{
 use simpledynamo_actors::{
     bridge::net::{self, Tcp},
     common::{
-        cgroup,
         open_files::{self, FileBudget},
         threads,
     },
@@ -166,6 +165,9 @@ async fn start_node(
     users.confirm_until(tokio::time::Instant::now());
     let mut settings = Settings { entities, ..startup.settings()? };
     settings.limits.clients = fit_clients(settings.limits.clients)?;
+    if settings.memory.is_reduced() {
+        platform::disable_huge_pages();
+    }
     let dir = node_dir(data_dir, id);
     let pid_file = claim(id, &dir)?;
     if let Err(error) = permissions::make_private(&dir) {
@@ -211,9 +213,9 @@ async fn start_node(
     if settings.workers > 0 {
         log::info!("keys are spread over {}", plural(handle.execute.count(), "worker"));
     }
-    if let Some(memory) = cgroup::memory() {
+    if let Some(limit) = settings.memory.limit {
         let cache = size(settings.limits.cache_bytes);
-        log::info!("the memory limit is {}MiB, and cache_bytes is {cache}", memory.limit >> 20);
+        log::info!("the memory limit is {}MiB, and cache_bytes is {cache}", limit >> 20);
     }
     abort_on_panic(handle.flow.clone());
     let client_settings = ClientSettings {

@@ -33,6 +33,7 @@ mod large_collections;
 mod large_ring;
 mod large_values;
 mod logs;
+mod memory;
 mod mistakes;
 mod open_files;
 mod phases;

@@ -44,6 +44,7 @@ use listen::PeerListener;
 use net::Net;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use peer_addresses::PeerAddresses;
+use simpledynamo_base::common::memory::MemoryMeters;
 use simpledynamo_base::{
     common::metrics::HistogramSnapshot,
     settings::{Peer, Settings, address::Address, secret::Secret},
@@ -326,6 +327,13 @@ impl Inbound for Redialing {
 pub struct Links(Arc<RwLock<BTreeMap<NodeId, Link>>>);
 
 impl Links {
+    /// Meters the longest queue, because each peer has its own limit.
+    pub fn meter(&self, peer_bytes: usize, meters: &MemoryMeters) {
+        meters.add("peer_queue", peer_bytes, &self.0, |links| {
+            links.read().values().map(|link| link.stats().waiting).max().unwrap_or(0) as u64
+        });
+    }
+
     /// Creates a sender for the thread that owns `recorder`.
     #[must_use]
     pub fn sender(self, recorder: Recorder) -> BridgeSender {

@@ -13,13 +13,8 @@ use simpledynamo_protocol::{
     register::proposer::CachedState,
 };
 
-use crate::{
-    broken::{Rule, is_broken},
-    common::cgroup::{MemoryLimit, fit_cache},
-};
+use crate::broken::{Rule, is_broken};
 
-/// The approximate total size of a node's caches: about 100,000 keys of 100 bytes.
-const CACHE_BYTES: usize = 32 * 1024 * 1024;
 /// The approximate overhead of an entry.
 const ENTRY_BYTES: usize = 256;
 
@@ -59,12 +54,14 @@ impl Weighter<Key, Entry> for ProposerWeight {
 pub(crate) struct ProposerCache(Cache<Key, Entry, ProposerWeight>);
 
 impl ProposerCache {
-    /// Creates the cache of one of `count` shards, which divide the total capacity.
     #[must_use]
-    pub(crate) fn one_of(count: usize, memory: Option<MemoryLimit>) -> ProposerCache {
-        let bytes = fit_cache(CACHE_BYTES, memory) / count.max(1);
+    pub(crate) fn new(bytes: usize) -> ProposerCache {
         let items = bytes / (2 * ENTRY_BYTES);
         ProposerCache(Cache::with_weighter(items, bytes as u64, ProposerWeight))
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        usize::try_from(self.0.weight()).unwrap_or(usize::MAX)
     }
 
     pub(crate) fn put(&mut self, key: Key, cached: CachedState, since: u64) {

@@ -4,7 +4,8 @@
 //! proposer's effects go to the local replica, the peers and the router.
 //!
 //! A coordinator has no timer: the router wakes it at the time in its `CoordinatorStatus`. An idle
-//! coordinator can be reassigned to another key, and then moves its state to the proposer cache.
+//! coordinator can be reassigned to another key, and then moves its state to the proposer cache. It
+//! also does so if the idle coordinators would exceed their memory budget.
 
 pub(crate) mod cache;
 mod shared;
@@ -59,6 +60,8 @@ pub struct Coordinator {
     shared: Rc<CoordinatorShared>,
     status: Rc<CoordinatorStatus>,
     proposer: Option<Proposer>,
+    /// This coordinator's part of [`CoordinatorShared::idle_bytes`].
+    idle_bytes: usize,
     /// The stamp of the proposer's messages: the epoch since which its range has its quorums.
     since: u64,
     /// The epoch of the map at which `since` was last checked.
@@ -85,6 +88,7 @@ impl Coordinator {
             shared,
             status,
             proposer: None,
+            idle_bytes: 0,
             since: 0,
             checked: 0,
             effects: Effects::new(),
@@ -136,7 +140,23 @@ impl Coordinator {
         }
     }
 
+    /// Keeps the value for the key's next request only if it fits the budget of idle coordinators.
+    fn limit_idle_memory(&mut self) {
+        if self.status.is_idle() {
+            self.set_idle_bytes(self.proposer.as_ref().map_or(0, Proposer::cached_bytes));
+            if self.shared.idle_bytes.get() > self.shared.idle_bytes_max {
+                self.leave_key();
+            }
+        }
+    }
+
+    fn set_idle_bytes(&mut self, bytes: usize) {
+        let old = std::mem::replace(&mut self.idle_bytes, bytes);
+        self.shared.idle_bytes.update(|sum| sum - old + bytes);
+    }
+
     fn leave_key(&mut self) {
+        self.set_idle_bytes(0);
         if let Some(proposer) = self.proposer.take() {
             debug_assert!(proposer.is_idle(), "the router takes keys from idle coordinators only");
             self.shared.cache.borrow_mut().put(
@@ -293,6 +313,7 @@ impl Handler<FromNode> for Coordinator {
             });
         }
         self.deps.recorder.finish_receipt(receipt);
+        self.limit_idle_memory();
     }
 }
 
@@ -305,6 +326,7 @@ impl Handler<Wake> for Coordinator {
         }
         let now = self.deps.node.clock.now();
         self.step(self.round_cause(), |proposer, out| proposer.wake(now, out));
+        self.limit_idle_memory();
     }
 }
 

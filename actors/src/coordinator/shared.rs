@@ -1,8 +1,7 @@
 //! State that a router shares with its coordinators.
 
-use crate::common::cgroup::MemoryLimit;
 use crate::{
-    common::shards::ShardIndex,
+    common::{memory::MemoryMeters, metrics::Gauge, shards::ShardIndex},
     coordinator::cache::ProposerCache,
     settings::{ReadMode, Settings},
 };
@@ -14,7 +13,10 @@ use simpledynamo_protocol::{
     ring::{NodeId, Ring, quorum::quorum_size},
     time::Time,
 };
-use std::cell::{Cell, RefCell};
+use std::{
+    cell::{Cell, RefCell},
+    sync::Arc,
+};
 
 /// The timeout of a consensus round, as a multiple of the request timeout. Any two of three
 /// replicas complete a round, so it times out only under overload or a double failure. An earlier
@@ -41,6 +43,11 @@ pub(crate) struct CoordinatorShared {
     reads: ReadMode,
     routers: u64,
     pub(crate) cache: RefCell<ProposerCache>,
+    cache_gauge: Arc<Gauge>,
+    /// The size of the values that coordinators have kept after their last requests.
+    pub(super) idle_bytes: Cell<usize>,
+    pub(super) idle_bytes_max: usize,
+    idle_gauge: Arc<Gauge>,
     pub(crate) watermarks: RefCell<Watermarks>,
     /// The nodes that the router suspects, or whose responses are overdue.
     pub(crate) silent: RefCell<Vec<NodeId>>,
@@ -56,7 +63,7 @@ impl CoordinatorShared {
         settings: &Settings,
         incarnation: u64,
         shard_index: ShardIndex,
-        memory: Option<MemoryLimit>,
+        meters: &MemoryMeters,
     ) -> CoordinatorShared {
         let config = Config {
             me: settings.me,
@@ -69,6 +76,8 @@ impl CoordinatorShared {
             contended: false,
         };
         let caller = callers::FIRST_COORDINATOR + shard_index.index as u64;
+        let cache_bytes = settings.memory.proposer_cache() / shard_index.of.max(1);
+        let idle_bytes_max = settings.memory.idle_coordinators() / shard_index.of.max(1);
         CoordinatorShared {
             ring: RefCell::new(settings.ring.clone()),
             configured_for: settings.ring.replicas(),
@@ -76,13 +85,22 @@ impl CoordinatorShared {
             next_rpc: Cell::new(RpcId { incarnation, caller, n: 0 }),
             reads: settings.reads,
             routers: shard_index.of as u64,
-            cache: RefCell::new(ProposerCache::one_of(shard_index.of, memory)),
+            cache: RefCell::new(ProposerCache::new(cache_bytes)),
+            cache_gauge: meters.add_gauge("proposer_cache", cache_bytes),
+            idle_bytes: Cell::new(0),
+            idle_bytes_max,
+            idle_gauge: meters.add_gauge("idle_coordinators", idle_bytes_max),
             watermarks: RefCell::default(),
             silent: RefCell::default(),
             responsive: RefCell::default(),
             round_trips: RefCell::default(),
             first_wake: Cell::new(None),
         }
+    }
+
+    pub(crate) fn report_memory(&self) {
+        self.cache_gauge.set(self.cache.borrow().bytes());
+        self.idle_gauge.set(self.idle_bytes.get());
     }
 
     /// Whether a query goes to only a quorum of these voters at first.

@@ -250,6 +250,7 @@ impl Config {
                 peer_bytes,
                 ..defaults
             },
+            memory: Default::default(),
             cluster_id: 1,
             secrets: Vec::new(),
             data_dir: PathBuf::new(),

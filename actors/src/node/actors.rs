@@ -114,6 +114,8 @@ impl Node {
         tasks.spawn_local(outbox.run(inboxes.deliveries, inboxes.delegations));
         tasks.spawn_local(quarantine.run());
         tasks.spawn_local(notifier.run());
+        let peer_bytes = self.state.settings.limits.peer_bytes;
+        self.bridge.sender().links().meter(peer_bytes, &self.state.context.metrics.memory);
         let prune = prune_after_changes(self.context().ring, self.addresses.replica.clone());
         // A further task could change the schedules of recorded simulation seeds.
         tasks.spawn_local(join(prune, self.remote.clone().run()).map(drop));

@@ -80,11 +80,8 @@ pub async fn start<N: Net>(
     let clock = Clock::system();
     let expected =
         expected(&settings, boot_id(), &clock, getrandom::u64().map_err(io::Error::other)?);
-    let NodeStore { identity, store } = NodeStore::open_with(
-        &settings.data_dir,
-        &expected,
-        (settings.sync_method, settings.limits.cache_bytes / 2),
-    )?;
+    let NodeStore { identity, store } =
+        NodeStore::open_with(&settings.data_dir, &expected, (&settings).into())?;
     let store: Arc<dyn Store> = Arc::new(store);
     let cache = RecordCache::new(settings.limits.cache_bytes);
     let store = Arc::new(CachedStore::new(store, cache));

@@ -58,11 +58,7 @@ impl Preload {
         let ring = settings.ring.clone();
         let of = |range| Some((range, *ring.preference_list(range).first()?));
         let coordinators = ring.ranges_of(settings.me).into_iter().filter_map(of).collect();
-        let mut parts = NodeStore::open_with(
-            dir,
-            &expected,
-            (settings.sync_method, settings.limits.cache_bytes / 2),
-        )?;
+        let mut parts = NodeStore::open_with(dir, &expected, settings.into())?;
         parts.identity.mark_preloaded()?;
         Ok(Preload { ring, coordinators, parts, batch: Vec::new(), batch_bytes: 0 })
     }

@@ -21,7 +21,7 @@ use crate::{
     },
     settings::{Replication, Settings},
     storage::{
-        CachedStore, Identity, Store, StoreError,
+        CachedStore, Identity, Store, StoreError, StoreOptions,
         fatal::{Fatal, StopReason},
         space::{DiskSpace, FullDisks},
     },
@@ -102,14 +102,23 @@ impl NodeState {
         indexed.inspect_err(|error| mark_damage(&fatal, error))?;
         let peers = PeerStatuses::default();
         let metrics = Arc::new(Metrics::of(settings.entities));
-        let pages = PageCache::new(
+        let page_bytes = settings.limits.cache_bytes / 2;
+        let pages = Arc::new(PageCache::new(
             store.inner().clone(),
-            (settings.limits.cache_bytes / 2, incarnation),
+            (page_bytes, incarnation),
             &settings,
             peers.clone(),
             fatal.clone(),
             metrics.clone(),
-        );
+        ));
+        let meters = &metrics.memory;
+        let StoreOptions { cache_bytes, memtable_bytes, .. } = (&settings).into();
+        meters.add("memtables", memtable_bytes, store.inner(), |it| it.memory().memtables);
+        meters.add("block_cache", cache_bytes, store.inner(), |it| it.memory().block_cache);
+        meters.add("record_cache", settings.limits.cache_bytes, &store, |it| it.cache().bytes());
+        meters.add("page_cache", page_bytes, &pages, PageCache::bytes);
+        let sweep_index = SharedSweepIndex::new(me, settings.limits.cache_bytes, meters);
+        let changes = ChangeQueue::new(settings.memory.change_feed(), meters);
         let peer_times = PeerTimes::default();
         let Settings { request_timeout, deadline, .. } = settings;
         let limits =
@@ -129,14 +138,14 @@ impl NodeState {
                 has_threads,
             },
             full_disks: FullDisks::new(me, Arc::new(space), peers.clone()),
-            pages: Arc::new(pages),
+            pages,
             walks: PendingWalks::new(WalkSchedule::new(settings.paging, has_pages)),
             due: TimerIndex::default(),
             job_workers: watch::Sender::default(),
             suspected: watch::Sender::default(),
-            sweep_index: SharedSweepIndex::new(me, settings.limits.cache_bytes),
+            sweep_index,
             watched: WatchedKeys::default(),
-            changes: ChangeQueue::default(),
+            changes,
             notifications: broadcast::channel(NOTIFICATIONS_MAX).0,
             garbage_delay: opened.garbage_delay,
             slot_bits: opened.slot_bits,
@@ -190,6 +199,7 @@ impl NodeState {
             node: state.context,
             full_disks: state.full_disks,
             write_quorum: (state.settings.write_quorum, state.settings.ring.replicas()),
+            queue_bytes: state.settings.memory.writer_queue(),
             due: state.due,
             sweep_index: state.sweep_index,
             pages: state.pages,

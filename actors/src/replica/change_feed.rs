@@ -5,6 +5,7 @@
 
 use super::members;
 use super::overlay::Overlay;
+use crate::common::memory::MemoryMeters;
 use crate::{bridge::BridgeSender, common::clock::Clock, flow::Cause};
 use parking_lot::Mutex;
 use simpledynamo_protocol::pages::PageStore;
@@ -23,15 +24,14 @@ use tokio::{
     time::sleep,
 };
 
-/// The limit on queued changes, in bytes. Beyond it, the subscribers see a gap.
-const QUEUED_BYTES_MAX: usize = 16 * 1024 * 1024;
-
 /// The changes on their way from the writer thread to the feed. Cheap to clone.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(crate) struct ChangeQueue(Arc<SharedChanges>);
 
 #[derive(Default)]
 struct SharedChanges {
+    /// Beyond this limit, the subscribers see a gap.
+    bytes_max: usize,
     has_subscribers: AtomicBool,
     queued: Mutex<QueuedChanges>,
     changed: Notify,
@@ -45,6 +45,12 @@ struct QueuedChanges {
 }
 
 impl ChangeQueue {
+    pub(crate) fn new(bytes_max: usize, meters: &MemoryMeters) -> ChangeQueue {
+        let shared = Arc::new(SharedChanges { bytes_max, ..SharedChanges::default() });
+        meters.add("change_feed", bytes_max, &shared, |it| it.queued.lock().bytes as u64);
+        ChangeQueue(shared)
+    }
+
     /// Queues the changes of a batch. Reads must already see the batch: a read that follows a
     /// subscription then either sees a write, or the subscriber gets its report. The rows of a
     /// range in which this node does not vote are only copies, and are left out.
@@ -67,7 +73,7 @@ impl ChangeQueue {
             return;
         }
         let mut queued = self.0.queued.lock();
-        if queued.bytes < QUEUED_BYTES_MAX && !has_gap {
+        if queued.bytes < self.0.bytes_max && !has_gap {
             queued.bytes += changes.iter().map(KeyChange::bytes).sum::<usize>();
             queued.changes.append(&mut changes);
         } else {

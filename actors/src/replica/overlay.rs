@@ -10,9 +10,6 @@ use simpledynamo_protocol::{
 };
 use std::{collections::hash_map::Entry, sync::Arc};
 
-/// Limit on the bytes of records that one batch touches. A small request may touch a large record.
-const OVERLAY_BYTES: usize = 32 << 20;
-
 #[derive(Default)]
 pub(super) struct Overlay {
     /// The batch's writes, in order. Their keys have their [ring position](Key::prefix) cached.
@@ -20,6 +17,8 @@ pub(super) struct Overlay {
     /// Each key that the batch has read or written.
     rows: FastMap<Key, TouchedRow>,
     bytes: usize,
+    /// Limit on the bytes of records that one batch touches. A small request may touch a large one.
+    bytes_max: usize,
 }
 
 struct TouchedRow {
@@ -64,12 +63,16 @@ fn left_by(write: &Write) -> Option<(&Key, Option<&Record>)> {
 }
 
 impl Overlay {
+    pub(super) fn new(bytes_max: usize) -> Overlay {
+        Overlay { bytes_max, ..Overlay::default() }
+    }
+
     pub(super) fn writes(&self) -> &[Write] {
         &self.writes
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.bytes >= OVERLAY_BYTES
+        self.bytes >= self.bytes_max
     }
 
     /// Adds a write. If it replaces a record and either record has pages, calls `on_pages` with both.
@@ -147,7 +150,7 @@ impl BatchRows<'_> {
             // tail answers all confirmed reads together.
             self.overlay.rows.retain(|_, row| row.written.is_some());
         }
-        let Overlay { writes, rows, bytes } = self.overlay;
+        let Overlay { writes, rows, bytes, .. } = self.overlay;
         let row = TouchedRow::of(key, rows, bytes, self.store)
             .map_err(|error| self.failed = Some(error))
             .ok()?;
@@ -167,6 +170,8 @@ mod tests {
     };
     use simpledynamo_protocol::record::Datum;
 
+    const OVERLAY_BYTES: usize = 1 << 20;
+
     #[test]
     fn a_full_overlay_evicts_read_rows_and_keeps_written_rows() {
         let store: Arc<dyn Store> = Arc::new(VolatileStore::default());
@@ -177,7 +182,7 @@ mod tests {
         let keys: Vec<_> = (0..20).map(|number| Key::from(vec![number])).collect();
         let puts: Vec<_> = keys.iter().map(|key| Write::Put(key.clone(), large.clone())).collect();
         store.commit(&puts, Durability::Sync).unwrap();
-        let mut overlay = Overlay::default();
+        let mut overlay = Overlay::new(OVERLAY_BYTES);
         overlay.add(Write::Remove(keys[0].clone()), &store, |_, _, _| {}).unwrap();
         let mut rows = BatchRows { overlay: &mut overlay, store: &store, failed: None };
         assert!(keys[1..].iter().all(|key| rows.read(key).is_some()));

@@ -32,8 +32,6 @@ use tokio::sync::{
 pub(super) const QUEUE_OPERATIONS: usize = 16_384;
 /// Slots reserved for work that must not be lost, which other work would otherwise starve.
 const RESERVED: usize = 64;
-/// Bytes of records that may wait for the writer. Further ones are refused.
-pub(super) const QUEUE_BYTES: usize = 64 * 1024 * 1024;
 
 #[derive(Debug)]
 pub enum Work {
@@ -163,14 +161,20 @@ pub struct Queue {
     /// Wakes the writer when the queue becomes nonempty.
     wake: Sender<()>,
     clock: Option<Clock>,
+    /// Bytes of records that may wait. Further ones are refused, unless the queue is empty.
+    bytes_max: usize,
     shared: Arc<Shared>,
 }
 
 impl Queue {
-    pub(super) fn new(clock: Option<Clock>) -> (Queue, Arc<Shared>, QueueReceiver) {
+    pub(super) fn new(
+        clock: Option<Clock>,
+        bytes_max: usize,
+    ) -> (Queue, Arc<Shared>, QueueReceiver) {
         let shared = Arc::new(Shared::default());
         let (wake, woken) = channel(1);
-        let queue = Queue { waiting: Arc::default(), wake, clock, shared: shared.clone() };
+        let queue =
+            Queue { waiting: Arc::default(), wake, clock, bytes_max, shared: shared.clone() };
         let receiver = QueueReceiver {
             waiting: queue.waiting.clone(),
             taken: VecDeque::new(),
@@ -206,8 +210,9 @@ impl Queue {
         let bytes = work.bytes();
         let now = self.clock.as_ref().map(Clock::now).unwrap_or_default();
         let mut waiting = self.waiting.lock();
-        if self.shared.queued.load(Ordering::Relaxed) >= capacity
-            || self.shared.waiting.load(Ordering::Relaxed) + bytes > QUEUE_BYTES
+        let queued = self.shared.queued.load(Ordering::Relaxed);
+        if queued >= capacity
+            || (self.shared.waiting.load(Ordering::Relaxed) + bytes > self.bytes_max && queued > 0)
             || self.wake.is_closed()
         {
             return Err(Box::new(RejectedWork { work, reason: Reason::Overloaded }));
@@ -284,7 +289,7 @@ mod tests {
     #[test]
     fn work_from_another_thread_arrives_complete_and_in_order() {
         const COUNT: u32 = 100_000;
-        let (queue, _, mut receiver) = Queue::new(None);
+        let (queue, _, mut receiver) = Queue::new(None, usize::MAX);
         std::thread::spawn(move || {
             for number in 0..COUNT {
                 while queue.push(Work::Resend(NodeId(number))).is_err() {
@@ -303,8 +308,14 @@ mod tests {
     }
 
     #[test]
+    fn work_above_the_limit_in_bytes_fits_only_into_an_empty_queue() {
+        let (queue, _, _receiver) = Queue::new(None, 1);
+        assert_eq!([(); 2].map(|()| queue.push(Work::Tick).is_ok()), [true, false]);
+    }
+
+    #[test]
     fn a_full_queue_accepts_only_reliable_work_and_a_closed_one_none() {
-        let (queue, _, receiver) = Queue::new(None);
+        let (queue, _, receiver) = Queue::new(None, usize::MAX);
         let taken = (0..).take_while(|_| queue.push(Work::Tick).is_ok()).count();
         assert_eq!(taken, QUEUE_OPERATIONS - RESERVED);
         let (done, result) = oneshot::channel();

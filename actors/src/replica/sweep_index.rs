@@ -1,5 +1,6 @@
 //! The sweep index, as the writer and the anti-entropy actor share it.
 
+use crate::common::memory::MemoryMeters;
 use parking_lot::{Mutex, MutexGuard};
 use simpledynamo_protocol::{
     record::Key,
@@ -19,11 +20,12 @@ pub(crate) struct SharedSweepIndex {
 }
 
 impl SharedSweepIndex {
-    pub(crate) fn new(me: NodeId, bytes_max: usize) -> SharedSweepIndex {
-        SharedSweepIndex {
-            me,
-            index: Arc::new(Mutex::new(SweepIndex::new(bytes_max.max(BYTES_MIN)))),
-        }
+    pub(crate) fn new(me: NodeId, bytes_max: usize, meters: &MemoryMeters) -> SharedSweepIndex {
+        let bytes_max = bytes_max.max(BYTES_MIN);
+        let index = Arc::new(Mutex::new(SweepIndex::new(bytes_max)));
+        let budget = bytes_max.saturating_add(bytes_max / 4);
+        meters.add("sweep_index", budget, &index, |index| index.lock().bytes() as u64);
+        SharedSweepIndex { me, index }
     }
 
     /// Notes a change of a row, if this node sweeps the key.

@@ -97,6 +97,8 @@ pub struct WriterDeps {
     pub full_disks: FullDisks,
     /// The configured write quorum, and the number of replicas for which it is configured.
     pub write_quorum: (usize, usize),
+    /// The limit on the records in the queue.
+    pub queue_bytes: usize,
     pub due: TimerIndex,
     pub(crate) sweep_index: SharedSweepIndex,
     pub(crate) pages: Arc<dyn PageStore>,
@@ -191,8 +193,12 @@ impl Writer {
             );
         })?;
         deps.due.load_subscriptions(&*store)?;
-        let (queue, shared, receiver) = Queue::new(protocol.needs_time().then(|| clock.clone()));
-        let batch = Batch::default();
+        let (queue, shared, receiver) =
+            Queue::new(protocol.needs_time().then(|| clock.clone()), deps.queue_bytes);
+        metrics.memory.add("writer_queue", deps.queue_bytes, &shared, |shared| {
+            shared.waiting.load(Ordering::Relaxed) as u64
+        });
+        let batch = Batch { overlay: Overlay::new(deps.queue_bytes / 2), ..Batch::default() };
         let mut writer = Writer {
             me,
             protocol,

@@ -172,9 +172,8 @@ impl Router {
         let limits = &mut settings.limits;
         limits.requests = limits.requests.div_ceil(shard_index.of);
         let (deps, coordinators) = (Rc::new(deps), limits.coordinators.div_ceil(shard_index.of));
-        // A simulation must not depend on its host.
-        let memory = deps.node.has_threads.then(crate::common::cgroup::memory).flatten();
-        let shared = CoordinatorShared::new(&settings, incarnation, shard_index, memory);
+        let meters = &deps.node.metrics.memory;
+        let shared = CoordinatorShared::new(&settings, incarnation, shard_index, meters);
         shared.ring.replace(routing.ring().clone());
         Router {
             me: settings.me,
@@ -536,6 +535,7 @@ impl Router {
         self.pool.retire(now);
         self.pool.wake(now);
         self.advance_handlers();
+        self.pool.shared.report_memory();
         self.report_finished();
         self.rotate_watermarks();
         self.abandon_unwanted();

@@ -25,8 +25,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Size at which the active memtable is sealed.
-const MEMTABLE_BYTES: usize = 32 << 20;
 /// A segment is preallocated only if the free space could hold this many segments.
 const FREE_SEGMENTS_MIN: u64 = 16;
 /// Pause between chunks of preallocation. Without it, five nodes that preallocate on one disk halve
@@ -39,6 +37,8 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 pub(super) struct FlushState {
     pub(super) engine: Engine,
     pub(super) memtables: RwLock<Memtables>,
+    /// The size at which the active memtable is sealed. Both memtables can reach twice that.
+    seal_bytes: usize,
     work: Mutex<FlushWork>,
     changed: Condvar,
     /// Whether the flusher has failed. The engine may then lack rows until the next start.
@@ -79,10 +79,12 @@ impl Flusher {
         path: &Path,
         engine: Engine,
         spare: Option<SpareSegment>,
+        memtable_bytes: usize,
     ) -> Result<Flusher, StoreError> {
         let work = Mutex::new(FlushWork { spare, ..FlushWork::default() });
         let (memtables, changed, failed) = Default::default();
-        let shared = Arc::new(FlushState { engine, memtables, work, changed, failed });
+        let seal_bytes = memtable_bytes / 4;
+        let shared = Arc::new(FlushState { engine, memtables, seal_bytes, work, changed, failed });
         let state = shared.clone();
         let thread = thread::Builder::new()
             .name("flusher".to_owned())
@@ -204,13 +206,13 @@ impl FlushState {
         log: &mut CommitLog,
         bytes: usize,
     ) -> Result<bool, StoreError> {
-        if !log.is_half_full() && bytes < MEMTABLE_BYTES / 2 {
+        if !log.is_half_full() && bytes < self.seal_bytes / 2 {
             return Ok(false);
         }
         let mut work = self.work.lock();
         let spare = loop {
             self.request_spare(&mut work, log);
-            if !log.is_full() && bytes < MEMTABLE_BYTES {
+            if !log.is_full() && bytes < self.seal_bytes {
                 return Ok(false);
             }
             if !work.is_behind()
@@ -219,7 +221,7 @@ impl FlushState {
                 break spare;
             }
             // A commit stalls only once the segment or the memtable has twice its size limit.
-            if log.written() < 2 * SEGMENT_BYTES && bytes < 2 * MEMTABLE_BYTES {
+            if log.written() < 2 * SEGMENT_BYTES && bytes < 2 * self.seal_bytes {
                 return Ok(false);
             }
             if self.has_failed() {

@@ -63,7 +63,7 @@ pub use identity_file::{IdentityLocation, MemoryIdentity};
 pub use identity_file::{format_for, format_of_pages};
 pub use identity_summary::IdentitySummary;
 pub use kept::{kept_stores, open_kept};
-pub use open::NodeStore;
+pub use open::{NodeStore, StoreOptions};
 pub use restore::{Restore, Restored};
 pub use row::check_key;
 #[doc(hidden)]
@@ -106,6 +106,13 @@ pub struct ListedRow {
     pub may_subscribe: bool,
     /// The size of the key's large collection, or 0.
     pub paged_bytes: u64,
+}
+
+/// The approximate memory of a store, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct StoreMemory {
+    pub memtables: u64,
+    pub block_cache: u64,
 }
 
 /// Receives a failure of a store's background work. It must not use the store.
@@ -232,6 +239,11 @@ pub trait Store: Send + Sync + 'static {
         0
     }
 
+    #[doc(hidden)]
+    fn memory(&self) -> StoreMemory {
+        StoreMemory::default()
+    }
+
     /// The tables that wait for a running compaction. Never waits.
     fn compaction_backlog(&self) -> u64 {
         0
@@ -339,6 +351,10 @@ impl<S: Store + ?Sized> Store for Arc<S> {
 
     fn disk_bytes(&self) -> u64 {
         (**self).disk_bytes()
+    }
+
+    fn memory(&self) -> StoreMemory {
+        (**self).memory()
     }
 
     fn compaction_backlog(&self) -> u64 {

@@ -9,14 +9,46 @@
 
 use super::{
     DataDir, EngineStore, ExpectedIdentity, Identity, IdentityLocation, MarkState, Store,
-    StoreError, end_mark::EndMark, kept::keep_copy, set_aside::move_aside,
+    StoreError, end_mark::EndMark, engine::CACHE_BYTES_MIN, kept::keep_copy, set_aside::move_aside,
 };
-use simpledynamo_base::settings::{Durability, SyncMethod};
+use simpledynamo_base::{
+    common::memory::NodeBudget,
+    settings::{Durability, Settings, SyncMethod},
+};
 use simpledynamo_protocol::effect::Write;
 use std::path::Path;
 
 /// The name of the engine's directory within the data directory.
 pub(super) const STORE: &str = "store";
+
+#[derive(Clone, Copy, Debug)]
+pub struct StoreOptions {
+    pub sync_method: SyncMethod,
+    /// The size of the engine's block cache.
+    pub cache_bytes: usize,
+    /// The limit on all memtables together.
+    pub memtable_bytes: usize,
+}
+
+impl Default for StoreOptions {
+    fn default() -> StoreOptions {
+        StoreOptions {
+            sync_method: SyncMethod::default(),
+            cache_bytes: 32 << 20,
+            memtable_bytes: NodeBudget::default().memtables(),
+        }
+    }
+}
+
+impl From<&Settings> for StoreOptions {
+    fn from(settings: &Settings) -> StoreOptions {
+        StoreOptions {
+            sync_method: settings.sync_method,
+            cache_bytes: (settings.limits.cache_bytes / 2).max(CACHE_BYTES_MIN),
+            memtable_bytes: settings.memory.memtables(),
+        }
+    }
+}
 
 pub struct NodeStore {
     pub identity: Identity,
@@ -30,14 +62,13 @@ impl NodeStore {
     /// [`StoreError::InUse`], [`StoreError::Foreign`], [`StoreError::Unclaimed`], a corrupt
     /// identity, or an I/O error. A corrupt store is not an error; see [`Identity::learner`].
     pub fn open(path: &Path, expected: &ExpectedIdentity) -> Result<NodeStore, StoreError> {
-        NodeStore::open_with(path, expected, (SyncMethod::default(), 32 << 20))
+        NodeStore::open_with(path, expected, StoreOptions::default())
     }
 
-    /// The options are the sync method, and the size of the engine's block cache.
     pub fn open_with(
         path: &Path,
         expected: &ExpectedIdentity,
-        options: (SyncMethod, usize),
+        options: StoreOptions,
     ) -> Result<NodeStore, StoreError> {
         let dir = DataDir::open(path)?;
         let location = IdentityLocation::Disk(dir.clone());
@@ -74,7 +105,7 @@ impl NodeStore {
 fn open_rows(
     identity: &mut Identity,
     rows: &Path,
-    options: (SyncMethod, usize),
+    options: StoreOptions,
 ) -> Result<EngineStore, StoreError> {
     if let Some(what) = identity.damaged() {
         let what = what.to_owned();

@@ -63,6 +63,7 @@ fn a_damaged_table_fails_one_start_and_is_then_set_aside() {
 
     let second = Duration::from_secs(1);
     let settings = Settings {
+        memory: Default::default(),
         paging: &simpledynamo_protocol::pages::Paging::DEFAULT,
         me: ME,
         listen: ([127, 0, 0, 1], 0).into(),

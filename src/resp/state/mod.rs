@@ -216,11 +216,14 @@ impl Shared {
             queries: OpenQueries::new(PeerQueries::new(node.clients.incarnation, peers)),
             tracking: NodeTracking::new(),
             table,
+            output_budget: Rc::new(
+                OutputBudget::new(
+                    settings.limits.client_output_bytes,
+                    2 * settings.limits.inline_bytes(),
+                )
+                .metered(&node.metrics.memory),
+            ),
             node,
-            output_budget: Rc::new(OutputBudget::new(
-                settings.limits.client_output_bytes,
-                2 * settings.limits.inline_bytes(),
-            )),
             large_arguments: large_arguments::ArgumentMemory::new(&settings.limits),
             transaction_budget: TransactionBudget::new(settings.limits.frame_bytes),
             pipelines: Cell::default(),

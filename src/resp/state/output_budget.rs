@@ -1,6 +1,7 @@
 //! Output budget: the memory that all connections share for unsent replies.
 
-use std::cell::Cell;
+use simpledynamo_actors::common::{memory::MemoryMeters, metrics::Gauge};
+use std::{cell::Cell, sync::Arc};
 use tokio::sync::Notify;
 use tokio::time::{Duration, Instant, sleep};
 
@@ -16,12 +17,24 @@ pub(crate) struct OutputBudget {
     pub(crate) ordinary: usize,
     /// The unsent bytes of all connections.
     pub(crate) used: Cell<usize>,
+    gauge: Arc<Gauge>,
     freed: Notify,
 }
 
 impl OutputBudget {
     pub(crate) fn new(connection_max: usize, ordinary: usize) -> OutputBudget {
-        OutputBudget { connection_max, ordinary, used: Cell::new(0), freed: Notify::new() }
+        OutputBudget {
+            connection_max,
+            ordinary,
+            used: Cell::new(0),
+            gauge: Arc::default(),
+            freed: Notify::new(),
+        }
+    }
+
+    pub(crate) fn metered(self, meters: &MemoryMeters) -> OutputBudget {
+        let gauge = meters.add_gauge("replies", self.connection_max.saturating_mul(SOFT_LIMIT));
+        OutputBudget { gauge, ..self }
     }
 
     pub(crate) fn is_free(&self) -> bool {
@@ -30,11 +43,13 @@ impl OutputBudget {
 
     pub(crate) fn charge(&self, bytes: usize) {
         self.used.set(self.used.get() + bytes);
+        self.gauge.set(self.used.get());
     }
 
     pub(crate) fn release(&self, bytes: usize) {
         let was_free = self.is_free();
         self.used.set(self.used.get() - bytes);
+        self.gauge.set(self.used.get());
         if !was_free && self.is_free() {
             self.freed.notify_waiters();
         }

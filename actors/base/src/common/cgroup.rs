@@ -20,16 +20,6 @@ pub fn memory() -> Option<MemoryLimit> {
     memory_of(&procfs::read("self/cgroup")?, Path::new("/sys/fs/cgroup"))
 }
 
-/// The smallest memory limit under which caches have their full default sizes.
-const FULL_CACHES_LIMIT: u64 = 1 << 30;
-
-/// Scales the default size of a cache in proportion to a memory limit below 1 GiB.
-#[must_use]
-pub fn fit_cache(bytes: usize, memory: Option<MemoryLimit>) -> usize {
-    let limit = memory.map_or(FULL_CACHES_LIMIT, |it| it.limit.min(FULL_CACHES_LIMIT));
-    (bytes as u64 * limit / FULL_CACHES_LIMIT) as usize
-}
-
 fn memory_of(groups: &str, root: &Path) -> Option<MemoryLimit> {
     let group = |prefix| groups.lines().find_map(|line| Some(line.split_once(prefix)?.1));
     let (root, group, limit_file, used_field) = match group(":memory:/") {

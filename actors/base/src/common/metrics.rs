@@ -282,6 +282,8 @@ pub struct Metrics {
     pub subscriber_lags: parking_lot::Mutex<Vec<SubscriberLag>>,
     #[doc(hidden)]
     pub awaited_messages: super::awaited::AwaitedMessages,
+    #[doc(hidden)]
+    pub memory: super::memory::MemoryMeters,
     /// The largest key groups that this node stores.
     pub largest_groups: parking_lot::Mutex<Vec<GroupSize>>,
     requests: [[Counter; OUTCOMES.len()]; COMMANDS.len()],

@@ -12,6 +12,7 @@ pub mod expiration_feed;
 pub mod job_tries;
 pub mod log_limit;
 pub mod maps;
+pub mod memory;
 pub mod metrics;
 pub mod open_files;
 pub mod peer_status;

@@ -105,6 +105,12 @@ pub fn mark_as_sandbox() {
     let _ = prctl::set_dumpable(false);
 }
 
+/// Turns off transparent huge pages, of which one used byte keeps 2 MiB resident. The setting only
+/// saves memory, so its error is ignored.
+pub fn disable_huge_pages() {
+    let _ = prctl::set_thp_disable(true);
+}
+
 /// Appends zeros that occupy disk space.
 pub fn allocate(file: &File, bytes: u64) -> io::Result<()> {
     Ok(posix_fallocate(file, file.metadata()?.len().cast_signed(), bytes.cast_signed())?)

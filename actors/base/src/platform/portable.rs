@@ -130,6 +130,9 @@ pub fn terminate_with_parent() -> io::Result<()> {
 /// A portable build forks no sandboxes.
 pub fn mark_as_sandbox() {}
 
+/// macOS has no transparent huge pages.
+pub fn disable_huge_pages() {}
+
 pub fn allocate(mut file: &File, bytes: u64) -> io::Result<()> {
     file.seek(SeekFrom::End(0))?;
     io::copy(&mut io::repeat(0).take(bytes), &mut file).map(drop)

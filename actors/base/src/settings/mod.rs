@@ -4,7 +4,10 @@
 pub mod address;
 pub mod secret;
 
-use crate::settings::{address::Address, secret::Secret};
+use crate::{
+    common::memory::NodeBudget,
+    settings::{address::Address, secret::Secret},
+};
 use simpledynamo_data::entity::EntityTypes;
 use simpledynamo_protocol::{
     pages::Paging,
@@ -227,6 +230,8 @@ pub struct Settings {
     pub sync_method: SyncMethod,
     /// Limits on memory and work.
     pub limits: Limits,
+    #[doc(hidden)]
+    pub memory: NodeBudget,
     /// Request tracing.
     pub flow: Flow,
     /// Hash of the node ids, strategy and quorums. Peers with another value are refused.

@@ -219,6 +219,7 @@ pub(super) fn settings(me: u16) -> Settings {
         secrets: vec!["the secret".into()],
         data_dir: "unused".into(),
         entities: simpledynamo_data::entity::EntityTypes::NONE,
+        memory: Default::default(),
         paging: &simpledynamo_protocol::pages::Paging::DEFAULT,
     }
 }

@@ -12,7 +12,8 @@ mod snapshot;
 
 use super::engine::CACHE_BYTES_MIN;
 use super::{
-    DataDir, FailureListener, ListedRow, Meta, Store, StoreError, StoreSnapshot, chain_row,
+    DataDir, FailureListener, ListedRow, Meta, Store, StoreError, StoreMemory, StoreOptions,
+    StoreSnapshot, chain_row,
     commit_log::{self, CommitLog, Frame},
     disk_waits::DiskWaits,
     end_mark::EndMark,
@@ -84,16 +85,18 @@ impl EngineStore {
     pub(super) fn open_log(
         path: &Path,
         lenient: bool,
-        method: SyncMethod,
+        sync_method: SyncMethod,
     ) -> Result<EngineStore, StoreError> {
-        EngineStore::open_cached(path, lenient, (method, CACHE_BYTES_MIN))
+        let options =
+            StoreOptions { sync_method, cache_bytes: CACHE_BYTES_MIN, ..StoreOptions::default() };
+        EngineStore::open_cached(path, lenient, options)
     }
 
-    /// Like [`EngineStore::open_log`], with the size of the engine's block cache.
+    /// Like [`EngineStore::open_log`], with the sizes of the block cache and the memtables.
     pub(super) fn open_cached(
         path: &Path,
         lenient: bool,
-        (method, cache_bytes): (SyncMethod, usize),
+        StoreOptions { sync_method, cache_bytes, memtable_bytes }: StoreOptions,
     ) -> Result<EngineStore, StoreError> {
         let dir = log_of(path);
         let engine = Engine::open(path, commit_log::start(&dir)?, cache_bytes)?;
@@ -108,10 +111,10 @@ impl EngineStore {
                 None => error,
             })?;
         }
-        let (log, spare) = CommitLog::begin(&dir, last, method)?;
+        let (log, spare) = CommitLog::begin(&dir, last, sync_method)?;
         let writer = LogWriter { log, frame: Frame::default(), unsynced: false, failed: false };
         Ok(EngineStore {
-            flusher: Flusher::start(path, engine, spare)?,
+            flusher: Flusher::start(path, engine, spare, memtable_bytes)?,
             writer: Mutex::new(writer),
             path: path.into(),
             last_commit: AtomicU64::new(last),
@@ -442,6 +445,11 @@ impl Store for EngineStore {
 
     fn disk_bytes(&self) -> u64 {
         self.engine().disk_bytes() + commit_log::disk_bytes(&log_of(&self.path))
+    }
+
+    fn memory(&self) -> StoreMemory {
+        let memtables = self.flusher.shared.memtables.read().bytes() as u64;
+        StoreMemory { memtables, block_cache: self.engine().cached_bytes() }
     }
 
     fn compaction_backlog(&self) -> u64 {

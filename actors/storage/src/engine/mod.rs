@@ -215,6 +215,10 @@ impl Engine {
         self.version().bytes()
     }
 
+    pub(super) fn cached_bytes(&self) -> u64 {
+        self.tree.cached_bytes()
+    }
+
     pub(super) fn compaction_backlog(&self) -> u64 {
         self.compactor.backlog()
     }

@@ -116,6 +116,10 @@ impl Tree {
         })
     }
 
+    pub(super) fn cached_bytes(&self) -> u64 {
+        self.cache.size()
+    }
+
     pub(super) fn version(&self) -> Version {
         self.current.read().clone()
     }

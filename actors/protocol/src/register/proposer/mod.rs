@@ -351,6 +351,12 @@ impl Proposer {
             }
     }
 
+    /// The size of the value that the proposer keeps between rounds.
+    #[must_use]
+    pub fn cached_bytes(&self) -> usize {
+        self.cache.record.as_ref().map_or(0, |record| record.datum.size() + record.new_page_bytes())
+    }
+
     #[must_use]
     pub fn into_cached(self) -> CachedState {
         self.cache

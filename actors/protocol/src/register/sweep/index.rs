@@ -133,6 +133,11 @@ impl SweepIndex {
         }
     }
 
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.expiries.bytes + self.takeovers.bytes + self.tombstones.bytes + self.transactions.bytes
+    }
+
     /// Call it for each change of a row, before the replica answers another listing.
     pub fn change(&mut self, key: &Key, old: Option<Due>, new: Option<Due>) {
         if let Some((queue, at)) = old.map(|old| self.queue(old))
