@@ -18,7 +18,7 @@ use super::{
     watchdog,
 };
 use crate::{
-    common::cgroup,
+    common::{cgroup, open_files},
     platform::{
         self,
         procfs::{self, status_bytes},
@@ -26,7 +26,7 @@ use crate::{
 };
 use nix::{
     sys::{
-        resource::{Resource, setrlimit},
+        resource::{Resource, getrlimit, setrlimit},
         signal::{Signal, kill},
         wait::{WaitPidFlag, WaitStatus, waitpid},
     },
@@ -147,7 +147,7 @@ fn start() -> Option<Sandbox> {
 
 impl Sandbox {
     fn fork() -> io::Result<Sandbox> {
-        let (socket, theirs) = UnixStream::pair()?;
+        let (socket, theirs) = open_files::with_reserve(UnixStream::pair)?;
         socket.set_write_timeout(Some(START_TIMEOUT))?;
         socket.set_read_timeout(Some(TICK))?;
         let free = cgroup::memory().map_or(u64::MAX, |memory| memory.free);
@@ -272,6 +272,10 @@ fn serve_requests(mut socket: UnixStream) -> io::Result<()> {
 /// parent's locks on files and its listening sockets must end with the parent.
 fn isolate(socket: &UnixStream, memory_bytes: u64) {
     let own = socket.as_raw_fd();
+    // The program may have used up the descriptors below the node's reserve.
+    if let Ok((_, hard)) = getrlimit(Resource::RLIMIT_NOFILE) {
+        let _ = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
+    }
     let null = fs::File::options().read(true).write(true).open("/dev/null");
     let null = null.map_or(own, std::os::fd::IntoRawFd::into_raw_fd);
     let open = procfs::numbers("self/fd").unwrap_or_default();
