@@ -49,7 +49,7 @@ use std::{
     time::{Duration, Instant},
 };
 use timeouts::{TIMEOUTS, Timeout, Try};
-use variants::{Mark, VariantRecord, millis, variant_of};
+use variants::{VariantRecord, millis, variant_of};
 
 /// The stack of a dry run, which must be able to read every stored value.
 const DRY_STACK_BYTES: usize = 2 * super::encoding::VALUE_STACK_BYTES;
@@ -140,39 +140,16 @@ impl Supervised<'_> {
         }
     }
 
-    /// Whether the message needs no dry run under any policy.
-    fn is_routine(&self, clean_runs: u64, now: Instant) -> bool {
-        let Handling { message, waiter, is_suspect, tries_left, .. } = self.handling;
-        clean_runs == CLEAN
-            && *waiter != Waiter::ThreadInDoubt
-            && !is_suspect
-            && tries_left.is_none()
-            && message.figures.is_trusted.load(Relaxed)
-            && !is_wary(now)
-    }
-
-    /// Changes the variant's count of clean runs, and keeps its mark.
-    fn count_runs(&self, change: impl FnOnce(u64) -> u64) {
-        let record = VariantRecord::load(self.record, Instant::now());
-        VariantRecord { clean_runs: change(record.clean_runs).min(CLEAN), ..record }
-            .store(self.record);
-    }
-
-    /// Counts a fast run. An incomplete one says nothing about the code after its read.
-    fn count_clean_run(&self, end: &Result<Handled, HandlingError>) {
-        if !matches!(end, Err(HandlingError::NeedsRows(_))) {
-            self.count_runs(|runs| runs + 1);
-        }
-    }
-
     fn inline(&self, now: Instant) -> Result<Handled, HandlingError> {
-        let VariantRecord { clean_runs, mark } = VariantRecord::load(self.record, now);
-        match mark {
-            None => {}
-            Some((Mark::Slow, _)) => return Err(HandlingError::Slow),
-            Some((Mark::Bypass, _)) => return self.without_sandbox(),
-        }
-        let is_optional = self.is_routine(clean_runs, now);
+        let clean_runs = match VariantRecord::load(self.record, now) {
+            VariantRecord::Fast(runs) => runs,
+            VariantRecord::SlowUntil(_) => return Err(HandlingError::Slow),
+            VariantRecord::BypassUntil(_) => return self.without_sandbox(),
+        };
+        let is_optional = clean_runs == CLEAN
+            && self.handling.waiter == Waiter::Thread
+            && self.handling.message.figures.is_trusted.load(Relaxed)
+            && !is_wary(now);
         let affordable_from = AFFORDABLE_FROM.get();
         if is_optional && affordable_from.is_some_and(|from| from > now) {
             return self.run_here(now);
@@ -186,14 +163,13 @@ impl Supervised<'_> {
         if !self.may_fork(now) {
             let end = self.without_sandbox();
             charge();
-            match end {
+            let clean_runs = match end {
                 // One timeout of a variant that has been fast may come from a busy host.
-                Err(HandlingError::Slow) if clean_runs > 0 => {
-                    VariantRecord::default().store(self.record);
-                }
-                Err(HandlingError::Slow) => {}
-                _ => self.count_clean_run(&end),
-            }
+                Err(HandlingError::Slow) => (clean_runs > 0).then_some(0),
+                Err(HandlingError::NeedsRows(_)) => None,
+                _ => Some(CLEAN.min(clean_runs + 1)),
+            };
+            clean_runs.into_iter().for_each(|runs| VariantRecord::Fast(runs).store(self.record));
             return end;
         }
         if Policy::current().dry_runs == DryRuns::Suspect
@@ -208,7 +184,12 @@ impl Supervised<'_> {
         match dry_run {
             DryRun::Returned => {
                 let end = self.run_here(Instant::now());
-                self.count_clean_run(&end);
+                let is_unchanged =
+                    VariantRecord::load(self.record, now) == VariantRecord::Fast(clean_runs);
+                // An incomplete run says nothing about the code after its read.
+                if is_unchanged && !matches!(end, Err(HandlingError::NeedsRows(_))) {
+                    VariantRecord::Fast(CLEAN.min(clean_runs + 1)).store(self.record);
+                }
                 end
             }
             DryRun::Unavailable if is_optional => self.run_here(Instant::now()),
@@ -221,7 +202,7 @@ impl Supervised<'_> {
                 }
                 // One timeout of a variant that has been fast may come from a busy host.
                 if clean_runs > 0 {
-                    self.count_runs(|_| 0);
+                    VariantRecord::Fast(0).store(self.record);
                 } else {
                     self.slow("takes longer than 50 ms");
                 }
@@ -259,8 +240,7 @@ impl Supervised<'_> {
         }
         // A slow handler may yet crash, so no other node may run the message untried.
         run_on_thread(self.type_name, self.handling, self.handler, limit, || {
-            self.count_runs(|_| 0);
-            quarantine::raise_alarm(message);
+            quarantine::raise_alarm(message)
         })
     }
 
@@ -288,34 +268,22 @@ impl Supervised<'_> {
             None => {}
         }
         let is_deferred = timeout_of(this_try.map(Try::previous)) == Some(Timeout::InSandbox);
-        // The message may become suspect during the wait.
-        handler_slots::hold();
-        let now = Instant::now();
-        let VariantRecord { clean_runs, mark } = VariantRecord::load(self.record, now);
-        let is_bypassed = matches!(mark, Some((Mark::Bypass, _)));
         let limit = Limit::Own(HANDLER_MAX);
-        let is_routine = self.is_routine(clean_runs, now)
-            && self.handling.message.figures.abandoned.load(Relaxed) < ABANDONED_MAX;
-        let dry_run = if is_bypassed || is_routine || !self.may_fork(now) {
-            DryRun::Unavailable
-        } else if is_deferred {
-            DryRun::TimedOut { was_blocked: true }
-        } else {
-            let is_trusted = self.handling.message.figures.is_trusted.load(Relaxed);
-            let _share = (!is_trusted).then(handler_slots::hold_distrusted);
-            sandbox::dry_run(self.handling, self.handler, limit)
+        // The message may become suspect during this wait.
+        handler_slots::hold();
+        let dry_run = match VariantRecord::load(self.record, Instant::now()) {
+            VariantRecord::BypassUntil(_) => DryRun::Unavailable,
+            _ if !self.may_fork(Instant::now()) => DryRun::Unavailable,
+            _ if is_deferred => DryRun::TimedOut { was_blocked: true },
+            VariantRecord::Fast(_) | VariantRecord::SlowUntil(_) => {
+                let is_trusted = self.handling.message.figures.is_trusted.load(Relaxed);
+                let _share = (!is_trusted).then(handler_slots::hold_distrusted);
+                sandbox::dry_run(self.handling, self.handler, limit)
+            }
         };
         let outcome = match dry_run {
             DryRun::Returned => {
-                let mut is_slow = false;
-                let on_slow = || is_slow = true;
-                let outcome =
-                    run_on_thread(self.type_name, self.handling, self.handler, limit, on_slow);
-                match &outcome {
-                    ThreadOutcome::Ended(end) if !is_slow => self.count_clean_run(end),
-                    _ => self.count_runs(|_| 0),
-                }
-                outcome
+                run_on_thread(self.type_name, self.handling, self.handler, limit, || ())
             }
             DryRun::Unavailable => self.on_thread(limit),
             DryRun::Crashed(why) => return Err(self.fault(&why, RefusalCause::Permanent)),
@@ -330,7 +298,8 @@ impl Supervised<'_> {
                 this_try.into_iter().for_each(|it| TIMEOUTS.lock().remove(it));
                 if matches!(outcome, ThreadOutcome::Ended(Ok(_) | Err(HandlingError::NeedsRows(_))))
                 {
-                    self.mark(Mark::Bypass, BYPASS_FOR);
+                    VariantRecord::BypassUntil(millis(Instant::now() + BYPASS_FOR))
+                        .store(self.record);
                 }
                 outcome
             }
@@ -365,17 +334,11 @@ impl Supervised<'_> {
         self.refusal(why, cause)
     }
 
-    fn mark(&self, mark: Mark, span: Duration) {
-        let now = Instant::now();
-        let mark = Some((mark, millis(now + span)));
-        VariantRecord { mark, ..VariantRecord::load(self.record, now) }.store(self.record);
-    }
-
     /// Marks the variant as slow for [`SLOW_FOR`], and logs a warning.
     fn slow(&self, how: &str) {
         let Handling { name, message, .. } = self.handling;
         message.figures.was_slow();
-        self.mark(Mark::Slow, SLOW_FOR);
+        VariantRecord::SlowUntil(millis(Instant::now() + SLOW_FOR)).store(self.record);
         LOG.warn(|| {
             format!(
                 "{}/{}: the handler of {} {how}; a handler should only change its state and return",

@@ -111,7 +111,7 @@ pub(super) fn dry_run(handling: &Handling<'_>, handler: Handler, limit: Limit) -
     };
     match idle.map(run) {
         // An idle sandbox may have been killed.
-        None | Some(DryRun::Unavailable) => start().map_or(DryRun::Unavailable, run),
+        None | Some(DryRun::Unavailable) => start(limit).map_or(DryRun::Unavailable, run),
         Some(outcome) => outcome,
     }
 }
@@ -132,7 +132,8 @@ impl SandboxPool {
     }
 }
 
-fn start() -> Option<Sandbox> {
+/// Only the kind of `limit` matters.
+fn start(limit: Limit) -> Option<Sandbox> {
     watchdog::start();
     if POOL.lock().paused_until.is_some_and(|until| until > Instant::now()) {
         return None;
@@ -141,12 +142,16 @@ fn start() -> Option<Sandbox> {
         POOL.lock().paused_until = Some(Instant::now() + Duration::from_secs(1));
         LOG.warn(|| format!("handlers have no dry run, because no process can be forked: {error}"));
     };
+    let limit = match limit {
+        Limit::Elapsed(_) => Limit::Elapsed(START_TIMEOUT),
+        Limit::Own(_) => Limit::Own(START_TIMEOUT),
+    };
     // A second try helps if the first has copied a lock that starting a thread needs.
-    Sandbox::fork().or_else(|_| Sandbox::fork()).inspect_err(failed).ok()
+    Sandbox::fork(limit).or_else(|_| Sandbox::fork(limit)).inspect_err(failed).ok()
 }
 
 impl Sandbox {
-    fn fork() -> io::Result<Sandbox> {
+    fn fork(limit: Limit) -> io::Result<Sandbox> {
         let (socket, theirs) = open_files::with_reserve(UnixStream::pair)?;
         socket.set_write_timeout(Some(START_TIMEOUT))?;
         socket.set_read_timeout(Some(TICK))?;
@@ -155,14 +160,17 @@ impl Sandbox {
         // SAFETY: the child uses only its own copy of memory, and never returns from `serve`. The C
         // library makes its allocator usable after a fork. Any other lock can only block the child.
         let pid = match unsafe { fork() }? {
-            ForkResult::Child => serve(theirs, memory_bytes),
+            ForkResult::Child => {
+                drop(socket);
+                serve(theirs, memory_bytes)
+            }
             ForkResult::Parent { child } => child,
         };
         drop(theirs);
         let (now, snapshot_bytes) = (Instant::now(), status_bytes(pid, "RssAnon:").unwrap_or(0));
         let mut sandbox =
             Sandbox { pid, socket, forked: now, used: now, snapshot_bytes, memory_bytes };
-        if matches!(sandbox.response(Limit::Own(START_TIMEOUT)), DryRun::Returned) {
+        if matches!(sandbox.response(limit), DryRun::Returned) {
             return Ok(sandbox);
         }
         POOL.lock().unreaped.push(pid);

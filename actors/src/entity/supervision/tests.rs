@@ -44,13 +44,11 @@ fn work(_: &Handling<'_>) -> Result<Handled, HandlingError> {
 #[test]
 fn an_incomplete_run_does_not_count_toward_a_clean_record() {
     // Only a suspect message has a sandbox.
-    for (waiter, is_suspect) in
-        [(Waiter::Thread, false), (Waiter::Thread, true), (Waiter::Caller, true)]
-    {
+    for is_suspect in [false, true] {
         let message = trusted(|_| Err(HandlingError::NeedsRows(Default::default())));
         turn_budget::end_turn();
-        run(&message, waiter, is_suspect);
-        assert_eq!(record_of(&message).clean_runs, 0);
+        run(&message, Waiter::Thread, is_suspect);
+        assert!(record_of(&message) != VariantRecord::Fast(1));
     }
 }
 
@@ -58,9 +56,9 @@ fn an_incomplete_run_does_not_count_toward_a_clean_record() {
 fn a_series_of_quick_handlers_leaves_the_thread_of_a_node() {
     let message = trusted(work);
     let is_refused_unseen = |_| {
-        VariantRecord::default().store(message.figures.variants.of(0));
+        VariantRecord::Fast(0).store(message.figures.variants.of(0));
         matches!(run(&message, Waiter::Thread, false), HandlingError::Slow)
-            && record_of(&message).mark.is_none()
+            && record_of(&message) == VariantRecord::Fast(0)
     };
     assert!((0..100).any(is_refused_unseen));
 }

@@ -28,42 +28,32 @@ pub(super) fn variant_of(body: &[u8], form: BodyForm) -> u8 {
     }
 }
 
-/// A node's experience with one variant.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct VariantRecord {
-    /// The number of consecutive fast dry runs, below 16.
-    pub(super) clean_runs: u64,
-    /// A mark, and its end in the unit of [`millis`]. The record then begins anew.
-    pub(super) mark: Option<(Mark, u64)>,
-}
-
+/// A node's experience with one variant. Times are those of [`millis`].
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Mark {
-    /// The handler runs only in the background.
-    Slow,
-    /// The handler works only outside a sandbox.
-    Bypass,
+pub(super) enum VariantRecord {
+    /// The number of consecutive fast dry runs.
+    Fast(u64),
+    SlowUntil(u64),
+    BypassUntil(u64),
 }
 
 impl VariantRecord {
     pub(super) fn load(stored: &AtomicU64, now: Instant) -> VariantRecord {
         let bits = stored.load(Relaxed);
-        let clean_runs = bits >> 2 & 15;
-        let mark = match (bits & 3, bits >> 6) {
-            (0, _) => None,
-            (_, until) if until <= millis(now) => return VariantRecord::default(),
-            (1, until) => Some((Mark::Slow, until)),
-            (_, until) => Some((Mark::Bypass, until)),
-        };
-        VariantRecord { clean_runs, mark }
+        match (bits & 3, bits >> 2) {
+            (0, runs) => VariantRecord::Fast(runs),
+            (_, until) if until <= millis(now) => VariantRecord::Fast(0),
+            (1, until) => VariantRecord::SlowUntil(until),
+            (_, until) => VariantRecord::BypassUntil(until),
+        }
     }
 
     pub(super) fn store(self, stored: &AtomicU64) {
-        let mark = match self.mark {
-            None => 0,
-            Some((Mark::Slow, until)) => until << 6 | 1,
-            Some((Mark::Bypass, until)) => until << 6 | 2,
+        let bits = match self {
+            VariantRecord::Fast(runs) => runs << 2,
+            VariantRecord::SlowUntil(until) => until << 2 | 1,
+            VariantRecord::BypassUntil(until) => until << 2 | 2,
         };
-        stored.store(mark | self.clean_runs << 2, Relaxed);
+        stored.store(bits, Relaxed);
     }
 }
