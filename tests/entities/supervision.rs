@@ -155,7 +155,11 @@ impl Processes {
     }
 
     fn with_variable(name: Option<&str>) -> Processes {
-        let mut nodes = LocalNodes::configure(&IDS, "");
+        Processes::with(name, "")
+    }
+
+    fn with(name: Option<&str>, settings: &str) -> Processes {
+        let mut nodes = LocalNodes::configure(&IDS, settings);
         for id in IDS {
             nodes.spawn(
                 &id.to_string(),
@@ -445,4 +449,30 @@ fn poison_that_a_redis_client_sends_to_each_node_costs_at_most_one() {
         });
         assert!(t.logs().matches("has overflowed its stack").count() <= 1, "{}", t.logs());
     }
+}
+
+/// The long time-outs leave no other cause for a dry run.
+#[test]
+#[ignore = "long tier"]
+fn a_handler_that_blocks_a_shard_causes_dry_runs_at_other_nodes() {
+    let settings = "workers = 2\nrequest_timeout = \"10s\"\ndeadline = \"60s\"";
+    let t = Processes::with(Some(DEFAULT_POLICY), settings);
+    let coordinator = |name: &str| t.redis(&format!("DYNAMO WHERE lab/{name}"))[1..5].to_owned();
+    let mut names = (0..).map(|n: u32| n.to_string());
+    let elsewhere = names.find(|name| coordinator(name) != coordinator("a")).unwrap();
+    t.until("a message causes no fork", |t| t.ask(&elsewhere, Do::Add).is_ok() && !t.has_sandbox());
+    let send = |name: &str, message: fn() -> Do| {
+        let entity = t.client.get::<Lab>(name).within(Duration::from_millis(500));
+        runtime().block_on(futures::future::join_all((0..32).map(|_| entity.ask(message()))));
+    };
+    t.until("a handler blocks a shard", |t| {
+        send("a", || Do::Wait);
+        t.logs().contains("has held a node's thread for 3 s")
+    });
+    // The blocked shard may hold the votes of some keys.
+    t.until("another node forks", |t| {
+        let name = names.find(|name| coordinator(name) != coordinator("a")).unwrap();
+        send(&name, || Do::Add);
+        t.has_sandbox()
+    });
 }

@@ -311,7 +311,10 @@ impl RangeChain {
         let request = &parked.request;
         let stored = io.row(&request.key);
         let stamp = stored.as_ref().map(|record| record.stamp).unwrap_or_default();
-        let context = Context { version: stamp.version, ..core.settings.context(io.now) };
+        let mut context = Context { version: stamp.version, ..core.settings.context(io.now) };
+        if request.attempt > 1 {
+            context.entities = context.entities.in_doubt();
+        }
         let datum = stored.as_ref().map(|record| &record.datum);
         let applied = core.pages.apply((&request.key, &request.command), (stamp, datum), context);
         let applied = applied.unwrap_or_else(Into::into);

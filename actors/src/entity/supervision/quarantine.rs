@@ -6,7 +6,7 @@
 //! A write of the list needs a quorum, and may be slow just when a handler has stopped a node. So a
 //! node first broadcasts an *alarm*, after which all nodes distrust the type for a few seconds.
 
-use super::{LOG, last_culprit};
+use super::{LOG, last_culprit, watchdog};
 use crate::{
     common::clock::Clock, execution::Executor, replica::watchers::WatchNotifier,
     transaction::Transactions,
@@ -24,7 +24,10 @@ use simpledynamo_protocol::{
 use std::{
     cell::RefCell,
     collections::BTreeMap,
-    sync::{MutexGuard, PoisonError, atomic::Ordering::Relaxed},
+    sync::{
+        MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 use tokio::{
@@ -42,6 +45,7 @@ const ALARM_TTL: Duration = Duration::from_secs(10);
 const KEY_CHARS_MAX: usize = 200;
 
 static REPORTED: Notify = Notify::const_new();
+static HAS_BLOCKING: AtomicBool = AtomicBool::new(false);
 
 fn unreported(message: &MessageType) -> MutexGuard<'_, Option<(String, String)>> {
     message.figures.unreported_fault.lock().unwrap_or_else(PoisonError::into_inner)
@@ -64,6 +68,13 @@ pub(super) fn report(message: &MessageType, key: String, reason: String) {
 pub(super) fn raise_alarm(message: &MessageType) {
     set_trust(message, false);
     message.figures.has_unsent_alarm.store(true, Relaxed);
+    REPORTED.notify_waiters();
+}
+
+/// Has an alarm sent for the handlers that block a thread. If that is a shard or the writer, the
+/// node still answers probes, and its peers have no other reason for dry runs.
+pub(super) fn note_blocking() {
+    HAS_BLOCKING.store(true, Relaxed);
     REPORTED.notify_waiters();
 }
 
@@ -91,9 +102,7 @@ impl QuarantineSync {
             return;
         }
         if let Some(culprit) = last_culprit()
-            && let Some(kind) = entity::names(culprit.key.as_bytes())
-            && let Some(kind) = self.entities.find(kind.0)
-            && let Some(message) = kind.message(culprit.message.as_bytes())
+            && let Some(message) = self.message_type(&culprit.key, &culprit.message)
         {
             report(message, culprit.key.clone(), culprit.reason.clone());
         }
@@ -101,9 +110,20 @@ impl QuarantineSync {
         tokio::join!(self.send_alarms(), self.receive_alarms(&alarms), self.sync_list(&alarms));
     }
 
+    fn message_type(&self, key: &str, message: &str) -> Option<&'static MessageType> {
+        self.entities.find(entity::names(key.as_bytes())?.0)?.message(message.as_bytes())
+    }
+
     async fn send_alarms(&self) {
         loop {
             let reported = REPORTED.notified();
+            if HAS_BLOCKING.swap(false, Relaxed) {
+                let handlers = watchdog::blocking_handlers();
+                handlers
+                    .iter()
+                    .filter_map(|it| self.message_type(&it.0, it.1))
+                    .for_each(raise_alarm);
+            }
             for (field, message) in self.messages() {
                 if message.figures.has_unsent_alarm.swap(false, Relaxed) {
                     self.notifier.broadcast(&alarm_name(&field));

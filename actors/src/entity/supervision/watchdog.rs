@@ -6,8 +6,8 @@
 
 #![expect(unsafe_code, reason = "a signal handler has no safe interface")]
 
-use super::sandbox;
 use super::{Policy, SelfRestart};
+use super::{quarantine, sandbox};
 use crate::platform::{self, procfs};
 use nix::{
     sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction},
@@ -35,6 +35,8 @@ pub(super) const CRASH: &str =
 const TICK: Duration = Duration::from_millis(100);
 /// A handler counts as hanging after this many ticks. Ticks do not pass while the process is paused.
 const HANG_TICKS: u32 = 30;
+/// Other nodes are warned of a handler after this many ticks. A pause of the host causes two.
+const ALARM_TICKS: u32 = 3;
 /// A crashed node stays silent for this long, so that its peers suspect it before its clients lose
 /// their connections and resend the message there.
 const SUSPICION_DELAY: Duration = Duration::from_millis(500);
@@ -168,6 +170,16 @@ pub(super) fn crashed_thread() -> Option<usize> {
     Some(CRASHED.load(SeqCst)).filter(|thread| *thread != 0)
 }
 
+/// The key and the message of each handler that blocks a node's thread.
+pub(super) fn blocking_handlers() -> Vec<(String, &'static str)> {
+    let threads = Vec::from_iter(THREADS.lock().iter().filter_map(Weak::upgrade));
+    let handler_of = |activity: &Arc<Mutex<ThreadActivity>>| {
+        let ThreadActivity { is_running, key, message, ticks, .. } = &*activity.lock();
+        (*is_running && ticks.as_ref()?.blocked >= ALARM_TICKS).then(|| (key.clone(), *message))
+    };
+    threads.iter().filter_map(handler_of).collect()
+}
+
 fn register() -> Arc<Mutex<ThreadActivity>> {
     start();
     let thread = platform::thread_id();
@@ -239,6 +251,9 @@ fn watch() {
                 continue;
             };
             *blocked += 1;
+            if *blocked % HANG_TICKS == ALARM_TICKS {
+                quarantine::note_blocking();
+            }
             *busy += u32::from(match policy {
                 SelfRestart::Always => true,
                 SelfRestart::UnlessWaiting => procfs::is_sleeping(thread) == Some(false),
