@@ -35,7 +35,7 @@ impl Cluster {
             ("flow_files", size(usize::try_from(self.flow.file_bytes).unwrap_or(usize::MAX))),
         ]);
         // Their defaults depend on the process.
-        if self.memory.limit.is_none() {
+        if !self.memory.is_reduced() {
             settings.insert("peer_bytes", size(self.limits.peer_bytes));
             settings.insert("client_output_bytes", size(self.limits.client_output_bytes));
             settings.insert("cache_bytes", size(self.limits.cache_bytes));
