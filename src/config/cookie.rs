@@ -9,7 +9,6 @@ use crate::{Address, Cluster, Secret, node_dir, users::Users};
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Read, Write},
-    net::SocketAddr,
     os::unix::fs::OpenOptionsExt,
     path::Path,
 };
@@ -32,21 +31,6 @@ impl Cookie {
     /// configuration file or a ring map can give it any address.
     pub(crate) fn is_for(&self, address: Address) -> bool {
         self.address == address.to_string()
-    }
-}
-
-/// The addresses of a TCP connection.
-#[derive(Clone, Copy, Debug)]
-pub struct SocketEnds {
-    pub local: SocketAddr,
-    pub peer: SocketAddr,
-}
-
-impl SocketEnds {
-    /// A connection to one of the host's own addresses has that address as its source.
-    pub(crate) fn are_on_one_host(self) -> bool {
-        let peer = self.peer.ip().to_canonical();
-        peer.is_loopback() || peer == self.local.ip().to_canonical()
     }
 }
 
@@ -87,7 +71,7 @@ impl Cluster {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::users::{CLUSTER_USER, DEFAULT};
+    use crate::users::{CLUSTER_USER, DEFAULT, SocketEnds};
     use std::os::unix::fs::PermissionsExt;
 
     #[test]

@@ -103,8 +103,8 @@ fn the_http_port_accepts_no_cookie() {
 fn a_node_accepts_its_cookie_only_from_its_own_host() {
     use simpledynamo_config::{
         Address,
-        cookie::{SocketEnds, renew},
-        users::Users,
+        cookie::renew,
+        users::{SocketEnds, Users},
     };
     let dir = tempfile::tempdir().unwrap();
     let users = Users::new(Vec::new());

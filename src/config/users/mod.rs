@@ -9,16 +9,17 @@
 
 mod file;
 mod file_history;
+mod socket_ends;
 mod stored;
 #[cfg(test)]
 mod tests;
 mod user;
 
 pub use file_history::{FileHistory, MergeTime};
+pub use socket_ends::SocketEnds;
 pub use stored::StoredUsers;
 pub use user::{User, UserRules};
 
-use crate::cookie::SocketEnds;
 use bytes::Bytes;
 use simpledynamo_actors::settings::secret::Secret;
 use simpledynamo_data::acl::{self, Permissions};
@@ -45,7 +46,7 @@ pub struct Users(Arc<UserTable>);
 struct UserTable {
     /// The cluster passwords, which are also those of `default`. The cluster's tools use the first.
     passwords: Mutex<Vec<Secret>>,
-    /// The [cookie](crate::cookie), a password of `(ring)` while `passwords` is empty.
+    /// The cookie, a password of `(ring)` while `passwords` is empty.
     cookie: Mutex<Option<Secret>>,
     file: Option<PathBuf>,
     /// The state of the file when it was last read or written.

@@ -8,7 +8,7 @@ use crate::{
         session::Endpoints,
     },
 };
-use simpledynamo_config::{cookie::SocketEnds, users::DEFAULT};
+use simpledynamo_config::users::{DEFAULT, SocketEnds};
 use simpledynamo_data::{frame::Protocol, value::database::Database};
 
 const GROUP: &str = "connection";
