@@ -1,13 +1,13 @@
 //! The summary of a backup file, which a restore needs before it writes the first key.
 
 use super::{BackupInput, RestorePhase, catalog, file::BackupReader, follow::UnfinishedImport};
-use crate::{common::out, local::failure::Failure};
+use crate::{catalog::CatalogBackup, common::out, local::failure::Failure};
 use simpledynamo_data::{
     entity::pause::{self, RESTORE_KEY},
     rdb::{self, FileEntry},
     types::KeyData,
 };
-use std::rc::Rc;
+use std::{path::Path, rc::Rc};
 
 #[derive(Clone, Copy, Default)]
 pub(crate) struct FileSummary {
@@ -15,6 +15,8 @@ pub(crate) struct FileSummary {
     pub(crate) keys: u64,
     pub(crate) checksum: u64,
     pub(crate) may_have_entities: bool,
+    /// The number of the part with the catalog. It is not the first in the files of release 0.4.0.
+    catalog_part: Option<u64>,
     /// The live import during which the backup was taken.
     pub(crate) import: Option<UnfinishedImport>,
     /// The phase of the restore during which the backup was taken.
@@ -31,7 +33,9 @@ impl FileSummary {
         while let Some(part) = reader.next_part().map_err(in_file)? {
             summary.parts += 1;
             summary.keys += part.keys;
-            catalog::in_part(&part.bytes).map_err(in_file)?;
+            if catalog::in_part(&part.bytes).map_err(in_file)?.is_some() {
+                summary.catalog_part = Some(summary.parts);
+            }
             summary.may_have_entities |= rdb::may_have_entities(&part.bytes);
             let may_have_restore =
                 memchr::memmem::find(&part.bytes, RESTORE_KEY.as_bytes()).is_some();
@@ -51,6 +55,18 @@ impl FileSummary {
             }
         }
         Ok(FileSummary { checksum: reader.checksum, ..summary })
+    }
+
+    /// Reads the catalog of the summarized file.
+    pub(crate) fn read_catalog(&self, file: &Path) -> Result<Option<CatalogBackup>, Failure> {
+        let Some(number) = self.catalog_part else { return Ok(None) };
+        let in_file = |why: String| Failure::new(format!("{}: {why}", file.display()));
+        let mut reader = BackupReader::open(file).map_err(in_file)?;
+        for _ in 1..number {
+            reader.next_part().map_err(in_file)?;
+        }
+        let part = reader.next_part().map_err(in_file)?;
+        part.map_or(Ok(None), |it| catalog::in_part(&it.bytes)).map_err(in_file)
     }
 
     /// The number of keys without those in which an import or restore has recorded its progress.

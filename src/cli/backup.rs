@@ -4,8 +4,7 @@
 //! name only when it is complete and synced.
 
 use super::{
-    ClusterPaths, Failure, out, overwrite, restore_offline,
-    restore_online::{OnlineRestore, read_catalog},
+    ClusterPaths, Failure, out, overwrite, restore_offline, restore_online::OnlineRestore,
     up::StopSignals,
 };
 use crate::{
@@ -394,7 +393,7 @@ pub(super) async fn restore(
         );
     let existing = if is_repeated { 0 } else { count_keys(cluster).await? };
     if existing > 0 && !replace && *settings {
-        return restore_catalog(cluster, file).await;
+        return restore_catalog(cluster, file, summary).await;
     }
     if existing > 0 && !replace && !missing {
         return Err(Failure::new(format!(
@@ -412,7 +411,7 @@ pub(super) async fn restore(
         (false, false) => ExistingKeys::Fail,
     };
     let online = OnlineRestore { cluster, file, summary, existing };
-    let saved = read_catalog(file)?;
+    let saved = summary.read_catalog(file)?;
     let load_code = async {
         let Some(saved) = &saved else { return Ok(()) };
         catalog::restore_code(cluster, saved, &counts).await
@@ -434,9 +433,13 @@ pub(super) async fn restore(
 }
 
 /// Restores everything but the keys.
-async fn restore_catalog(cluster: &Cluster, file: &Path) -> Result<(), Failure> {
+async fn restore_catalog(
+    cluster: &Cluster,
+    file: &Path,
+    summary: &FileSummary,
+) -> Result<(), Failure> {
     let lacking = || Failure::new(format!("{}: it has no users or settings", file.display()));
-    let saved = read_catalog(file)?.ok_or_else(lacking)?;
+    let saved = summary.read_catalog(file)?.ok_or_else(lacking)?;
     out::note("the cluster has keys, so none is restored: add --replace to restore them too");
     let (counts, begun) = (CopyCounts::default(), Instant::now());
     catalog::restore_code(cluster, &saved, &counts).await?;

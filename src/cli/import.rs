@@ -4,10 +4,7 @@
 //! changes during the import gets one of the values that it had. Anything that is not copied is
 //! reported, and the exit code is then 1.
 
-use super::{
-    Failure, out,
-    restore_online::{OnlineRestore, read_catalog},
-};
+use super::{Failure, out, restore_online::OnlineRestore};
 use crate::{
     backup::{
         BackupInput, CopyCounts, ExistingKeys, FileSummary, KeySender,
@@ -103,7 +100,8 @@ pub(super) async fn run(cluster: &Cluster, arguments: &ImportArguments) -> Resul
         let path = &input.path;
         counts.expected.store(summary.keys_to_restore(), Relaxed);
         let restore = OnlineRestore { cluster, file: path, summary, existing };
-        let libraries = read_catalog(path)?.map(|it| it.catalog.libraries.0).unwrap_or_default();
+        let libraries =
+            summary.read_catalog(path)?.map(|it| it.catalog.libraries.0).unwrap_or_default();
         let codes = libraries.values().map(|library| &library.code);
         let load_code = load_libraries(cluster, codes, arguments.replace, &counts);
         tokio::select! {

@@ -5,12 +5,11 @@
 use super::{Failure, import::put_entry, out};
 use crate::{
     backup::{
-        CopyCounts, EntityPause, ExistingKeys, FileSummary, RestorePhase, catalog,
+        CopyCounts, EntityPause, ExistingKeys, FileSummary, RestorePhase,
         file::{BackupPart, BackupReader},
         follow::end_import,
         key_queue, store_all,
     },
-    catalog::CatalogBackup,
     common::program_name,
     config::Cluster,
 };
@@ -194,12 +193,4 @@ impl OnlineRestore<'_> {
 
 fn in_file(file: &Path) -> impl Fn(String) -> Failure {
     move |why| Failure::new(format!("{}: {why}", file.display()))
-}
-
-/// Returns the file's catalog, which is at the start of the first part.
-pub(super) fn read_catalog(file: &Path) -> Result<Option<CatalogBackup>, Failure> {
-    let first = BackupReader::open(file).and_then(|mut it| it.next_part());
-    first
-        .and_then(|it| it.map_or(Ok(None), |it| catalog::in_part(&it.bytes)))
-        .map_err(in_file(file))
 }
