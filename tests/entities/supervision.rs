@@ -451,28 +451,26 @@ fn poison_that_a_redis_client_sends_to_each_node_costs_at_most_one() {
     }
 }
 
-/// The long time-outs leave no other cause for a dry run.
+/// The long time-outs leave no retry, and no other cause for a dry run.
 #[test]
 #[ignore = "long tier"]
 fn a_handler_that_blocks_a_shard_causes_dry_runs_at_other_nodes() {
-    let settings = "workers = 2\nrequest_timeout = \"10s\"\ndeadline = \"60s\"";
+    let settings = "workers = 2\nrequest_timeout = \"10s\"\nhedge_after = \"10s\"";
     let t = Processes::with(Some(DEFAULT_POLICY), settings);
     let coordinator = |name: &str| t.redis(&format!("DYNAMO WHERE lab/{name}"))[1..5].to_owned();
-    let mut names = (0..).map(|n: u32| n.to_string());
-    let elsewhere = names.find(|name| coordinator(name) != coordinator("a")).unwrap();
-    t.until("a message causes no fork", |t| t.ask(&elsewhere, Do::Add).is_ok() && !t.has_sandbox());
-    let send = |name: &str, message: fn() -> Do| {
-        let entity = t.client.get::<Lab>(name).within(Duration::from_millis(500));
-        runtime().block_on(futures::future::join_all((0..32).map(|_| entity.ask(message()))));
-    };
+    let blocked = coordinator("a");
+    let other = (0..).map(|n: u32| n.to_string()).find(|it| coordinator(it) != blocked).unwrap();
+    let port = t.nodes.client_port(&coordinator(&other));
+    t.until("a message causes no fork", |t| t.ask(&other, Do::Add).is_ok() && !t.has_sandbox());
     t.until("a handler blocks a shard", |t| {
-        send("a", || Do::Wait);
+        let entity = t.client.get::<Lab>("a").within(Duration::from_millis(500));
+        runtime().block_on(futures::future::join_all((0..32).map(|_| entity.ask(Do::Wait))));
         t.logs().contains("has held a node's thread for 3 s")
     });
-    // The blocked shard may hold the votes of some keys.
+    // The first client's connection waits for its reply.
     t.until("another node forks", |t| {
-        let name = names.find(|name| coordinator(name) != coordinator("a")).unwrap();
-        send(&name, || Do::Add);
-        t.has_sandbox()
+        let key = format!("lab/{other}");
+        let reply = RespConnection::to(port).try_ask(&["DYNAMO", "CALL", &key, "Do", "\"Add\""]);
+        reply.is_ok() && t.has_sandbox()
     });
 }
