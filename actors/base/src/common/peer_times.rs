@@ -47,6 +47,13 @@ impl PeerTimes {
         RoundTrip(Duration::from_micros(self.0.slowest.load(Ordering::Relaxed)))
     }
 
+    /// The expected round trip to each peer that has answered within the last seconds. It includes
+    /// the time in queues, is at most 1 s, and is zero until the peer's second answer.
+    #[must_use]
+    pub fn by_peer(&self) -> BTreeMap<NodeId, Duration> {
+        self.0.measurements.lock().round_trips.iter().map(|(peer, time)| (peer, time.0)).collect()
+    }
+
     /// See [`RoundTrips::unloaded`].
     #[must_use]
     pub fn unloaded(&self) -> Duration {

@@ -112,6 +112,11 @@ impl RoundTrips {
         RoundTrip(self.samples.get(&peer).map(Samples::expected).unwrap_or_default())
     }
 
+    /// The expected round trip to each peer that has answered recently.
+    pub fn iter(&self) -> impl Iterator<Item = (NodeId, RoundTrip)> {
+        self.samples.iter().map(|(peer, samples)| (*peer, RoundTrip(samples.expected())))
+    }
+
     #[must_use]
     pub fn slowest(&self) -> RoundTrip {
         self.slowest_of(self.samples.keys().copied())
