@@ -56,7 +56,7 @@ impl JoinArguments {
             zone: self.zone.clone(),
             weight: self.weight,
         };
-        self.join.map(|seed| JoinOptions { seed, fields })
+        self.join.map(|seed| JoinOptions { seed, fields, only_if_new: false })
     }
 
     /// The same options, for the command line of `node`.

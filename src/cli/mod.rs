@@ -19,6 +19,7 @@ mod file_edits;
 mod flow;
 mod foreign;
 mod help;
+mod host_name;
 mod import;
 mod init;
 mod join;
@@ -30,6 +31,7 @@ mod node;
 mod overwrite;
 mod owner;
 mod pending_settings;
+mod probe;
 mod restart;
 mod restore_offline;
 mod restore_online;
@@ -189,6 +191,11 @@ enum Command {
     RestoreStore(restore_store::RestoreStoreArguments),
     /// Show whether the cluster is healthy, degraded or unavailable, and the state of every node.
     Status(status::StatusArguments),
+    /// Run one node's health check; exit code 1 and the reason if it fails.
+    ///
+    /// For the probes of containers. The password and the TLS files come from the configuration and
+    /// the environment, as for the node itself.
+    Probe(probe::ProbeArguments),
     /// Add, remove and replace nodes, and change their shares, while the cluster serves.
     #[command(after_help = ring::EXAMPLES)]
     Ring(ring::RingArguments),
@@ -435,6 +442,7 @@ fn with_cluster(
         #[cfg(not(feature = "tui"))]
         Command::Top => Err(needs_feature("tui")),
         Command::Status(arguments) => in_runtime(status::run(cluster, paths, &arguments)),
+        Command::Probe(arguments) => in_runtime(probe::run(cluster, &arguments)),
         Command::Ring(arguments) => in_runtime(ring::run(cluster, paths, entities, arguments)),
         Command::CheckConfig => check_config::run(cluster, paths),
         Command::Get(arguments) => in_runtime(keys::get(cluster, &arguments)),

@@ -4,12 +4,17 @@
 //! outdated copy. It restarts with `exec`, so no state of the previous incarnation survives. After
 //! a full disk it first waits for free space.
 
-use super::{ClusterPaths, Failure, file_edits, in_runtime, join::JoinArguments, out};
+use super::{
+    ClusterPaths, Failure, file_edits, host_name::HostName, in_runtime, join::JoinArguments, out,
+};
 use crate::{
     api::Registrations,
     common::{logger, pidfile::PidFile},
     config::Cluster,
-    server::{self, ServeError, startup::Startup},
+    server::{
+        self, ServeError,
+        startup::{JoinOptions, Startup},
+    },
 };
 use clap::Args;
 use nix::unistd;
@@ -24,8 +29,9 @@ use std::{
 
 #[derive(Args, Debug)]
 pub(super) struct NodeArguments {
-    /// The node's id, such as 5554.
-    id: NodeId,
+    /// The node's id, such as 5554. The default is the node whose peer address has this host's
+    /// name, as db-1.example.org has on the host db-1.
+    id: Option<NodeId>,
     /// Exit when this process exits. Used by `up`, so that it never leaves nodes behind.
     #[arg(long, hide = true, value_name = "PID")]
     owner: Option<i32>,
@@ -37,6 +43,10 @@ pub(super) struct NodeArguments {
     await_room: Option<u64>,
     #[command(flatten)]
     join: JoinArguments,
+    /// Join if the running cluster lacks this node, which needs a [[node]] table. Unlike --join,
+    /// this option also suits the first nodes of a cluster.
+    #[arg(long, conflicts_with = "join", help_heading = "Joining a running cluster")]
+    join_if_new: bool,
 }
 
 /// The option that a restart after a full disk passes to the new process.
@@ -53,8 +63,10 @@ pub(super) fn run(
     arguments: &NodeArguments,
     registrations: Registrations,
 ) -> Result<(), Failure> {
-    let join = arguments.join.options();
-    let plan = Startup::plan(cluster, arguments.id, &paths.data_dir, join.as_ref());
+    let id = arguments.id.map_or_else(|| HostName::of_this_host()?.node(cluster), Ok)?;
+    let if_new = || JoinOptions { only_if_new: true, ..JoinOptions::default() };
+    let join = arguments.join.options().or(arguments.join_if_new.then(if_new));
+    let plan = Startup::plan(cluster, id, &paths.data_dir, join.as_ref());
     let startup = match in_runtime(async { Ok(plan.await) })? {
         // A service manager must not start the node again.
         Err(removed @ ServeError::Removed { dir: Some(_), .. }) => {
@@ -63,9 +75,9 @@ pub(super) fn run(
         }
         planned => planned?,
     };
-    file_edits::check_directories(&startup.cluster, paths, &[arguments.id])?;
-    let notice = paths.check_data_dir(&[arguments.id])?.filter(|_| !startup.is_new());
-    logger::init(cluster.level, arguments.id, &paths.log(arguments.id));
+    file_edits::check_directories(&startup.cluster, paths, &[id])?;
+    let notice = paths.check_data_dir(&[id])?.filter(|_| !startup.is_new());
+    logger::init(cluster.level, id, &paths.log(id));
     if let Some(notice) = notice {
         log::warn!("{notice}");
     }
@@ -79,8 +91,8 @@ pub(super) fn run(
     }
     if let Some(bytes) = arguments.await_room {
         // The pid file lets `stop` and `status` find the waiting node, if the disk has room for it.
-        let _pid_file = PidFile::claim(&paths.pid_file(arguments.id));
-        wait_for_space(&paths.node_dir(arguments.id), bytes);
+        let _pid_file = PidFile::claim(&paths.pid_file(id));
+        wait_for_space(&paths.node_dir(id), bytes);
     }
     server::raise_file_limit(registrations.has_code());
     let entities = registrations.entities;

@@ -41,6 +41,8 @@ pub(crate) struct JoinOptions {
     /// The client address of a running node. The default is the other nodes of the file.
     pub(crate) seed: Option<Address>,
     pub(crate) fields: NodeFields,
+    /// Whether the request is dropped unless a ring without this node is found.
+    pub(crate) only_if_new: bool,
 }
 
 /// A node that is about to start.
@@ -65,8 +67,9 @@ impl Startup {
         cluster: &Cluster,
         id: NodeId,
         data_dir: &Path,
-        join: Option<&JoinOptions>,
+        request: Option<&JoinOptions>,
     ) -> Result<Startup, ServeError> {
+        let join = request.filter(|it| !it.only_if_new);
         let dir = node_dir(data_dir, id);
         let identity = IdentitySummary::read(&dir);
         // The node reports an unreadable identity when it opens the directory.
@@ -101,6 +104,7 @@ impl Startup {
             return Err(ServeError::Removed { id, dir: has_run.then_some(dir) });
         }
         let is_new = own.map.as_ref().is_some_and(|ring| ring.node(id).is_none());
+        let join = if is_new { request } else { join };
         match (join, &own.map) {
             (Some(_), None) => return Err(foreign_directory(id, &dir)),
             (None, _) if is_new => drop(own.node(id)?),

@@ -38,6 +38,7 @@ mod mistakes;
 mod open_files;
 mod phases;
 mod pipelines;
+mod probes;
 mod queues;
 mod recovery;
 mod restart;

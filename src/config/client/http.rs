@@ -2,29 +2,39 @@
 //!
 //! It speaks HTTP/1.0: one connection per request, no redirects and no chunked encoding.
 
-use crate::{Node, Secret, common::printable::printable, tls};
+use crate::{Address, Node, Secret, common::printable::printable, tls};
 use std::io;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// Enough for the status of thousands of nodes.
 const RESPONSE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// Fetches `path` from `node`. The caller must add a timeout. The passwords are tried in order,
-/// because during a rotation the node may know only one. A status other than 200 becomes
+/// Fetches `path` from `node`. The caller must add a timeout. A status other than 200 becomes
 /// `InvalidData` with the response's text.
 pub async fn get(node: &Node, path: &str, passwords: &[Secret]) -> io::Result<String> {
+    let response = get_via(node, node.http, path, passwords).await?;
+    if response.status() == "200" {
+        return Ok(response.body);
+    }
+    // The text is escaped for the terminal, because any program could be listening.
+    let text = format!("{}: {}", response.status_line, response.body.trim_end());
+    Err(invalid(&printable(&text)))
+}
+
+/// Requests `path` from `node` at the address `via`. The passwords are tried in order, because
+/// during a rotation the node may know only one.
+pub async fn get_via(
+    node: &Node,
+    via: Address,
+    path: &str,
+    passwords: &[Secret],
+) -> io::Result<Response> {
     let mut passwords = passwords.iter();
     loop {
         let bearer = passwords.next().map(|password| format!("Bearer {}", password.0));
-        let response = request(node, path, bearer, RESPONSE_BYTES_MAX).await?;
-        match response.status() {
-            "200" => return Ok(response.body),
-            "401" if passwords.len() > 0 => {}
-            _ => {
-                // The text is escaped for the terminal, because any program could be listening.
-                let text = format!("{}: {}", response.status_line, response.body.trim_end());
-                return Err(invalid(&printable(&text)));
-            }
+        let response = request_via(node, via, path, bearer, RESPONSE_BYTES_MAX).await?;
+        if response.status() != "401" || passwords.len() == 0 {
+            return Ok(response);
         }
     }
 }
@@ -47,8 +57,18 @@ pub async fn request(
     credentials: Option<String>,
     bytes_max: u64,
 ) -> io::Result<Response> {
+    request_via(node, node.http, path, credentials, bytes_max).await
+}
+
+async fn request_via(
+    node: &Node,
+    via: Address,
+    path: &str,
+    credentials: Option<String>,
+    bytes_max: u64,
+) -> io::Result<Response> {
     let address = node.http;
-    let mut stream = tls::connect(node.tls, address).await?;
+    let mut stream = tls::connect_as(node.tls, via, address.host).await?;
     let authorization =
         credentials.map_or_else(String::new, |it| format!("Authorization: {it}\r\n"));
     let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n{authorization}\r\n");

@@ -120,10 +120,19 @@ impl Dialer {
 
 /// Connects to a node's address, with TLS if there is a dialer.
 pub async fn connect(dialer: Option<&Dialer>, address: Address) -> io::Result<MaybeTlsStream> {
+    connect_as(dialer, address, address.host).await
+}
+
+/// Connects to `address`, where the certificate must cover `host`.
+pub async fn connect_as(
+    dialer: Option<&Dialer>,
+    address: Address,
+    host: Host,
+) -> io::Result<MaybeTlsStream> {
     let sockets = address.look_up().await?;
     let stream = TcpStream::connect(&*sockets).await?;
     let Some(dialer) = dialer else { return Ok(MaybeTlsStream::Plain(stream)) };
-    match dialer.encrypt(stream, address.host).await {
+    match dialer.encrypt(stream, host).await {
         Err(_) if dialer.plain => Ok(MaybeTlsStream::Plain(TcpStream::connect(&*sockets).await?)),
         other => other,
     }

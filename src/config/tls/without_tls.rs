@@ -124,6 +124,10 @@ pub async fn connect(_: Option<&Dialer>, address: Address) -> io::Result<PlainSt
     Ok(PlainStream::Plain(TcpStream::connect(&*address.look_up().await?).await?))
 }
 
+pub async fn connect_as(_: Option<&Dialer>, address: Address, _: Host) -> io::Result<PlainStream> {
+    connect(None, address).await
+}
+
 pub enum PlainStream {
     Plain(TcpStream),
 }
