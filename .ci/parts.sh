@@ -12,7 +12,7 @@ export PROPTEST_RNG_SEED=$seed
 # shellcheck disable=SC2034 # .ci/run reads it
 trials=(full controls doc msrv release install containers hosts differential backup follow flow alerts page failover
     messenger features cross portable image bench fuzz semver actors swarm snapshots workloads damage
-    lifecycle migration advice torture dist ring hostile libraries workers upgrade soak)
+    lifecycle kubernetes migration advice torture dist ring hostile libraries workers upgrade soak)
 
 # The long tests that only `full` runs. They test tools and their output, and no safety rule.
 tool_tests=(cli:: entity_checks:: file_edits:: flow:: inspection:: key_browser:: simulate::)
@@ -326,6 +326,11 @@ part_portable() {
 # with --all: rollouts, new addresses and scaling under an orchestrator, with IPv6 only
 part_lifecycle() {
     with_binary tests/external/containers/run life_cycle
+}
+
+# with --all: kubernetes.yaml on a real control plane, with its pods in namespaces
+part_kubernetes() {
+    with_binary tests/external/containers/run kubernetes
 }
 
 # with --all: the program compiles from the files that the container image's build copies

@@ -67,13 +67,13 @@ class Network:
 
 
 class Container:
-    """Runs `dynamo ARGUMENTS` as process 1."""
+    """Runs `dynamo ARGUMENTS`, or another program, as process 1."""
 
-    def __init__(self, network, name, arguments, setup=":"):
+    def __init__(self, network, name, arguments, setup=":", program='"$DYNAMO"'):
         self.space = network.attach(name)
         self.address = network.names[name]
         self.log = Path(f"{name}-{self.space}.log")
-        script = f'mount --bind hosts /etc/hosts; {setup}; exec "$DYNAMO" {arguments}'
+        script = f"mount --bind hosts /etc/hosts; {setup}; exec {program} {arguments}"
         command = ["ip", "netns", "exec", self.space, "unshare", "--pid", "--kill-child", "--mount-proc"]
         with self.log.open("w") as log:
             self.process = subprocess.Popen([*command, "sh", "-ec", script], stdout=log, stderr=log)

@@ -12,6 +12,7 @@ from pathlib import Path
 import redis
 import yaml
 from engine import DYNAMO, PATIENCE, Container, Network, sh, until
+from manifests import kubernetes
 
 ROOT = Path(__file__).resolve().parents[3]
 PASSWORD = "password-of-a-test"
@@ -198,5 +199,5 @@ if __name__ == "__main__":
     Path("dynamo").symlink_to(DYNAMO)
     os.environ.update(PATH=f"{Path.cwd()}:{os.environ['PATH']}", DYNAMO_SECRET="secret", DYNAMO_PASSWORD=PASSWORD)
     sh("ip link set lo up")
-    trials = [compose, life_cycle, first_process, memory_limit, portable_demo]
+    trials = [compose, kubernetes, life_cycle, first_process, memory_limit, portable_demo]
     {trial.__name__: trial for trial in trials}[sys.argv[1]]()
