@@ -283,6 +283,7 @@ impl Handler<FromNode> for Coordinator {
         proposer.set_thrifty(self.shared.is_thrifty(proposer.voters()));
         if matches!(delivery.message, message::Message::Request(_)) {
             proposer.set_round_trip(self.shared.round_trips.borrow().slowest_of(proposer.voters()));
+            proposer.set_proximity(self.shared.proximity.borrow().clone());
             proposer.set_watermarks(self.shared.watermarks.borrow().clone());
         }
         if is_new_ballot {

@@ -7,7 +7,7 @@ use crate::{
 };
 use simpledynamo_protocol::{
     message::{RpcId, callers},
-    overload::round_trip::RoundTrips,
+    overload::{proximity::Proximity, round_trip::RoundTrips},
     record::{Key, dedup::Watermarks},
     register::proposer::{CachedState, Config},
     ring::{NodeId, Ring, quorum::quorum_size},
@@ -54,6 +54,7 @@ pub(crate) struct CoordinatorShared {
     /// The peers that can vote on conditional accepts, and have answered recently.
     pub(crate) responsive: RefCell<Vec<NodeId>>,
     pub(crate) round_trips: RefCell<RoundTrips>,
+    pub(crate) proximity: RefCell<Proximity>,
     /// The earliest wake-up time of any coordinator.
     pub(crate) first_wake: Cell<Option<Time>>,
 }
@@ -94,6 +95,7 @@ impl CoordinatorShared {
             silent: RefCell::default(),
             responsive: RefCell::default(),
             round_trips: RefCell::default(),
+            proximity: RefCell::default(),
             first_wake: Cell::new(None),
         }
     }

@@ -47,6 +47,7 @@ impl Router {
             }
             self.pool.shared.round_trips.replace(measured.round_trips.clone());
             self.routing.set_round_trips(measured.round_trips);
+            self.pool.shared.proximity.replace(self.routing.proximity().clone());
         }
         peer_times.request_probes(self.routing.silent_peers(now));
     }

@@ -11,5 +11,6 @@ pub mod handler_queue;
 pub mod hold;
 mod lane;
 pub mod pacing;
+pub mod proximity;
 pub mod round_trip;
 pub mod window;

@@ -49,6 +49,8 @@ pub struct Samples {
     values: [Duration; SAMPLES],
     /// When the newest sample was added.
     added: Option<Time>,
+    /// How many of the values are measured.
+    count: usize,
 }
 
 impl Samples {
@@ -62,6 +64,7 @@ impl Samples {
             self.values.rotate_right(1);
             self.values[0] = value;
             self.added = Some(now);
+            self.count = SAMPLES.min(self.count + 1);
         }
     }
 
@@ -115,6 +118,12 @@ impl RoundTrips {
     /// The expected round trip to each peer that has answered recently.
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, RoundTrip)> {
         self.samples.iter().map(|(peer, samples)| (*peer, RoundTrip(samples.expected())))
+    }
+
+    /// The shortest of each peer's last round trips.
+    pub(crate) fn shortest(&self) -> impl Iterator<Item = (NodeId, Duration)> {
+        let shortest = |it: &Samples| it.values.into_iter().take(it.count).min();
+        self.samples.iter().filter_map(move |(peer, samples)| Some((*peer, shortest(samples)?)))
     }
 
     #[must_use]

@@ -11,7 +11,10 @@
 
 use super::{PeerRole, Routing, Step, pending::Pending};
 use crate::{
-    message::Holding, overload::round_trip::RoundTrips, record::dedup::OpId, ring::NodeId,
+    message::Holding,
+    overload::{proximity::Proximity, round_trip::RoundTrips},
+    record::dedup::OpId,
+    ring::NodeId,
     time::Time,
 };
 use std::{collections::BTreeSet, time::Duration};
@@ -22,6 +25,8 @@ const SLOW_DIVISOR: u32 = 4;
 const STALLED_FOR: Duration = Duration::from_secs(5);
 /// A peer gets a probe after `timeout / PROBE_DIVISOR` of silence.
 const PROBE_DIVISOR: u32 = 4;
+/// With this many operations in flight, the node's own queues may lengthen its round trips.
+const BUSY_OPERATIONS: usize = 32;
 
 /// The first request to a peer since its last response.
 #[derive(Clone, Copy, Debug)]
@@ -37,6 +42,8 @@ impl Routing {
     pub fn set_round_trips(&mut self, round_trips: RoundTrips) {
         let before = self.slowest.deadline(self.config.deadline);
         self.slowest = round_trips.slowest();
+        let is_busy = self.pending.len() >= BUSY_OPERATIONS;
+        self.proximity = self.distances.update(&round_trips, is_busy);
         self.round_trips = round_trips;
         let deadline = self.slowest.deadline(self.config.deadline);
         if deadline > before {
@@ -44,6 +51,11 @@ impl Routing {
                 it.deadline = (it.began + deadline).min(it.deadline_max).max(it.deadline);
             }
         }
+    }
+
+    #[must_use]
+    pub fn proximity(&self) -> &Proximity {
+        &self.proximity
     }
 
     /// The silence after which a request to `node` times out.

@@ -28,6 +28,7 @@ use crate::{
     message::{Answer, Finished, Outcome, Reason, Request},
     overload::{
         handler_queue::is_costly,
+        proximity::{Distances, Proximity},
         round_trip::{RoundTrip, RoundTrips},
     },
     pages::PageAccess,
@@ -135,6 +136,8 @@ pub struct Routing {
     unanswered: BTreeMap<NodeId, Unanswered>,
     round_trips: RoundTrips,
     slowest: RoundTrip,
+    distances: Distances,
+    proximity: Proximity,
     hedge: Hedge,
     /// A separate latency estimate and hedge budget for quorum reads, which are faster.
     read_hedge: Hedge,
@@ -169,6 +172,8 @@ impl Routing {
             unanswered: BTreeMap::new(),
             round_trips: RoundTrips::default(),
             slowest: RoundTrip::default(),
+            distances: Distances::default(),
+            proximity: Proximity::default(),
             hedge,
             read_hedge,
             hedges: 0,

@@ -1,13 +1,14 @@
 //! Quorum reads: the router queries the replicas itself, without a coordinator.
 //!
 //! A state that a write quorum holds with one stamp is chosen, regardless of who asks. So a read
-//! needs no ballot, and takes one round trip. The router queries a quorum, starting with the local
-//! replica. If the responses differ or one is late, it queries another replica. It falls back to a
-//! coordinator if there is still no agreement, or if the value has expired and needs a tombstone.
-//! One replica of the first quorum returns its record, and the others return their stamps.
+//! needs no ballot, and takes one round trip. The router queries the nearest quorum, starting with
+//! the local replica. If the responses differ or one is late, it queries another replica. It falls
+//! back to a coordinator if there is still no agreement, or if the value has expired and needs a
+//! tombstone. One replica of the first quorum returns its record, and the others their stamps.
 //!
 //! A read takes this path only if the router has no other operation in flight on the key. For a hot
-//! key the coordinator is cheaper, because it serves many reads in one round.
+//! key the coordinator is cheaper, because it serves many reads in one round. With distant replicas
+//! that detour costs more than it saves, so a read that follows another read stays here.
 //!
 //! While the key's range is joint, all reads go to a coordinator.
 //!
@@ -18,6 +19,7 @@ use super::{PeerRole, Routing, Step, Unanswered, Verdict, pending::Pending};
 use crate::{
     command::Context,
     message::{Message, NoVote, Query, Round, RpcId, State, StoredRecord, callers},
+    overload::proximity::Proximity,
     pages::PageShortage,
     record::{Record, ballot::Stamp, stamp_of},
     register::proposer::last_replica_wait,
@@ -65,9 +67,13 @@ impl QuorumRead {
         self.sent = self.sent + span;
     }
 
-    fn untried(&self, replicas: &[NodeId], suspected: &impl Fn(NodeId) -> bool) -> Option<NodeId> {
+    fn untried(
+        &self,
+        replicas: &[NodeId],
+        suspected: &impl Fn(NodeId) -> bool,
+    ) -> impl Iterator<Item = NodeId> {
         let queried = |node: NodeId| self.responses.iter().any(|(queried, _)| *queried == node);
-        replicas.iter().copied().find(|node| !suspected(*node) && !queried(*node))
+        replicas.iter().copied().filter(move |node| !suspected(*node) && !queried(*node))
     }
 
     /// Stores the response of `node`. Returns false if no query to `node` was open.
@@ -130,6 +136,17 @@ fn read_quorum(replicas: &[NodeId], size: usize, configured_for: usize) -> Quoru
     Quorum::new(replicas, quorum_size(size, configured_for, replicas.len()))
 }
 
+/// The nearest quorum among `candidates`.
+fn nearest_quorum(
+    quorum: Quorum<'_>,
+    candidates: impl Iterator<Item = NodeId>,
+    proximity: &Proximity,
+) -> SmallVec<[NodeId; 4]> {
+    let mut candidates = SmallVec::<[NodeId; 4]>::from_iter(candidates);
+    candidates.sort_by_key(|node| proximity.rank_of(*node));
+    quorum.pick(candidates.into_iter()).collect()
+}
+
 impl Pending {
     /// Whether the operation is a quorum read that has not fallen back to a coordinator.
     pub(super) fn is_reading(&self) -> bool {
@@ -146,14 +163,13 @@ impl Routing {
         suspected: &impl Fn(NodeId) -> bool,
         out: &mut Vec<Step>,
     ) -> bool {
-        let (Some(size), Some(pending)) = (self.config.reads, self.pending.get_mut(seq)) else {
+        let is_own_read = |pending: &Pending| {
+            pending.command.is_read() && !self.leaves_to_coordinator(seq, pending)
+        };
+        let size = self.config.reads.filter(|_| self.pending.get(seq).is_some_and(is_own_read));
+        let (Some(size), Some(pending)) = (size, self.pending.get_mut(seq)) else {
             return false;
         };
-        // A quorum read must be the only operation in flight on its key. This operation is the
-        // newest, so that is the case exactly if it is also the oldest.
-        if !pending.command.is_read() || super::oldest(&self.by_key, &pending.key) != Some(seq) {
-            return false;
-        }
         if self.ring.epoch() > 0 && !self.ring.locate(&pending.key).joint().is_empty() {
             return false;
         }
@@ -166,7 +182,7 @@ impl Routing {
         // The local replica goes first: it is fast, and the others can then omit the record.
         let queried: SmallVec<[_; 4]> = match own {
             Some(own) => SmallVec::from_slice(&[own]),
-            None => quorum.pick(trusted()).collect(),
+            None => nearest_quorum(quorum, trusted(), &self.proximity),
         };
         let responses = queried.iter().map(|node| (*node, ReadResponse::Open)).collect();
         pending.reading = Some(QuorumRead { sent: now, responses, records: SmallVec::new() });
@@ -177,6 +193,17 @@ impl Routing {
         self.read_hedge.earn();
         self.reschedule(seq, now + self.hedge_delay());
         true
+    }
+
+    /// Whether the operation in flight before the read `seq` on its key sends it to a coordinator.
+    fn leaves_to_coordinator(&self, seq: u64, read: &Pending) -> bool {
+        let prefix = read.key.prefix();
+        debug_assert!(self.by_key.contains(&(prefix, seq)), "the read is in flight");
+        let previous = self.by_key.range(..(prefix, seq)).next_back();
+        previous.filter(|(other, _)| *other == prefix).is_some_and(|(_, previous)| {
+            !self.proximity.is_any_distant(&read.replicas)
+                || !self.pending.get(*previous).is_some_and(|it| it.command.is_read())
+        })
     }
 
     fn query(&mut self, now: Time, seq: u64, to: NodeId, kind: QueryKind, out: &mut Vec<Step>) {
@@ -339,8 +366,8 @@ impl Routing {
         }
     }
 
-    /// Queries another replica that is not suspected, and preferably not overdue. Returns false if
-    /// there is none.
+    /// Queries the nearest other replica that is not suspected, and preferably not overdue. Returns
+    /// false if there is none.
     fn query_another(
         &mut self,
         now: Time,
@@ -352,8 +379,8 @@ impl Routing {
         let overdue = self.overdue_replica(now, seq, &pending.replicas, suspected);
         let Some(pending) = self.pending.get_mut(seq) else { return false };
         let Some(reading) = &mut pending.reading else { return false };
-        let prompt = reading.untried(&pending.replicas, &|it| suspected(it) || overdue == Some(it));
-        let Some(to) = prompt.or_else(|| reading.untried(&pending.replicas, suspected)) else {
+        let cost = |node: &NodeId| (overdue == Some(*node), self.proximity.rank_of(*node));
+        let Some(to) = reading.untried(&pending.replicas, suspected).min_by_key(cost) else {
             return false;
         };
         let quorum =
@@ -410,7 +437,7 @@ impl Routing {
         if late && let Some(until) = self.all_alive_until(now, reading) {
             return self.reschedule(seq, until);
         }
-        let untried = reading.untried(&pending.replicas, &suspected).is_some();
+        let untried = reading.untried(&pending.replicas, &suspected).next().is_some();
         if untried && (late || self.read_hedge.spend()) {
             self.hedges += u64::from(!late);
             self.query_another(now, seq, &suspected, out);

@@ -14,6 +14,7 @@ use simpledynamo_protocol::{
         Refused, Request, Round, RpcId, State, StoredRecord,
     },
     overload::hold::HOLD_MAX,
+    overload::{proximity::Distances, round_trip::RoundTrips},
     record::{
         Datum, Key, Record, Value,
         ballot::{Ballot, Stamp},
@@ -543,6 +544,18 @@ fn a_thrifty_read_waits_only_briefly_for_the_third_replica() {
     let late = silent.proposer.next_wake().expect("a timer for querying the third replica");
     silent.wake(late);
     assert_eq!(silent.proposer.next_wake(), Some(late + TIMEOUT));
+}
+
+#[test]
+fn a_thrifty_query_goes_to_the_nearest_other_replica() {
+    let mut round_trips = RoundTrips::default();
+    round_trips.add(Time(0), B, Duration::from_millis(120));
+    round_trips.add(Time(0), C, Duration::from_millis(50));
+    let mut fx = Fixture::new(CachedState::default());
+    fx.proposer.set_thrifty(true);
+    fx.proposer.set_proximity(Distances::default().update(&round_trips, false));
+    fx.request(0, Request { command: Command::Get, ..request(2_000) });
+    assert_eq!(Vec::from_iter(fx.sent.iter().map(|(to, _)| *to)), [ME, C]);
 }
 
 /// Sends `command` to a proposer without a ballot, whose local replica holds `local`.

@@ -5,6 +5,7 @@ use crate::fixtures::{TIMEOUT, router_config};
 use simpledynamo_protocol::{
     command::{Command, Reply},
     message::{Answer, Message, NoVote, Outcome, Query, Reason, Round, State, StoredRecord},
+    overload::round_trip::RoundTrips,
     record::{
         Datum, Key, Record, Value,
         ballot::{Ballot, Stamp},
@@ -757,4 +758,45 @@ fn an_unanswered_read_is_reported_as_not_applied() {
         verdict = verdict.or(fx.take_verdict());
     }
     assert_eq!(verdict, Some(Verdict::NotApplied(Reason::NoQuorum)));
+}
+
+/// A router at `me`, for which the replicas of the key have these round trips in milliseconds.
+fn with_round_trips(me: NodeId, millis: [u64; 3]) -> Fixture {
+    let (mut fx, mut round_trips) = (Fixture::new(me), RoundTrips::default());
+    for (peer, millis) in replicas().into_iter().zip(millis).filter(|(peer, _)| *peer != me) {
+        round_trips.add(Time(0), peer, Duration::from_millis(millis));
+    }
+    fx.routing.set_round_trips(round_trips);
+    fx
+}
+
+#[test]
+fn a_read_queries_the_nearest_replicas_and_otherwise_keeps_the_ring_order() {
+    let [a, b, c] = replicas()[..] else { panic!("three replicas") };
+    for (millis, expected) in [([120, 50, 1], [c, b]), ([4, 3, 0], [a, b]), ([52, 51, 50], [a, b])]
+    {
+        let mut fx = with_round_trips(non_replica(), millis);
+        fx.submit(Command::Get);
+        let queried = Vec::from_iter(fx.take_queries().into_iter().map(|(to, _)| to));
+        assert_eq!(queried, expected, "{millis:?}");
+    }
+    let mut fx = with_round_trips(a, [0, 120, 50]);
+    fx.submit(Command::Get);
+    let (_, own) = fx.take_queries().remove(0);
+    fx.reply_state(a, &own, state_at(1));
+    assert_eq!(fx.take_queries()[0].0, c);
+}
+
+#[test]
+fn with_distant_replicas_only_a_write_in_flight_sends_a_read_to_a_coordinator() {
+    let distant = [1, 50, 120];
+    for (millis, first, queries) in
+        [(distant, Command::Get, 2), (distant, Command::Del, 0), ([1; 3], Command::Get, 0)]
+    {
+        let mut fx = with_round_trips(non_replica(), millis);
+        fx.submit(first);
+        fx.take_queries();
+        fx.submit(Command::Get);
+        assert_eq!(fx.take_queries().len(), queries, "{millis:?}");
+    }
 }

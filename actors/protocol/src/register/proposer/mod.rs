@@ -38,7 +38,7 @@ mod unreported;
 use crate::{
     effect::{Effect, Effects, Note, RoundKind},
     message::{Answer, Message, Outcome, Reason, Request, RpcId},
-    overload::{hold::Hold, round_trip::RoundTrip},
+    overload::{hold::Hold, proximity::Proximity, round_trip::RoundTrip},
     pages::PageAccess,
     record::{
         Key, Record,
@@ -150,6 +150,7 @@ pub struct Proposer {
     /// Whether a quorum has answered the last round, and a higher ballot has won it.
     is_outbid: bool,
     round_trip: RoundTrip,
+    proximity: Proximity,
     thrifty: bool,
     may_skip_prepare: bool,
     watermarks: Watermarks,
@@ -176,6 +177,7 @@ impl Proposer {
             failures: 0,
             is_outbid: false,
             round_trip: RoundTrip::default(),
+            proximity: Proximity::default(),
             thrifty: false,
             may_skip_prepare: false,
             watermarks: Watermarks::default(),
@@ -283,6 +285,11 @@ impl Proposer {
     /// Sets the round trip to the slowest voter, which time-outs and backoffs follow.
     pub fn set_round_trip(&mut self, round_trip: RoundTrip) {
         self.round_trip = round_trip;
+    }
+
+    /// Sets the ranks by which a thrifty query chooses its quorum.
+    pub fn set_proximity(&mut self, proximity: Proximity) {
+        self.proximity = proximity;
     }
 
     fn round_timeout(&self) -> Duration {

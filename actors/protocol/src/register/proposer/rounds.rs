@@ -253,8 +253,7 @@ impl Proposer {
         let mut targets: Vec<_> = self.voters().collect();
         let (mut unqueried, mut wait) = (Vec::new(), self.round_timeout());
         if self.thrifty {
-            // Prefer the local replica, which responds fastest.
-            targets.sort_by_key(|node| *node != self.config.me);
+            targets.sort_by_key(|node| (*node != self.config.me, self.proximity.rank_of(*node)));
             let first = self.config.write_quorum(&self.joint).pick(targets.iter().copied()).count();
             unqueried = targets.split_off(first);
         }
