@@ -25,6 +25,10 @@ use tokio::{
 /// retransmissions. After a partition, a new connection recovers much sooner.
 pub const UNACKNOWLEDGED_TIME_MAX: Duration = Duration::from_secs(3);
 
+/// The most bytes that wait in the kernel for their first transmission (`TCP_NOTSENT_LOWAT`). The
+/// rest waits in the link's queue, which limits its delay.
+pub const UNSENT_BYTES_MAX: u32 = 128 * 1024;
+
 /// Idle time before TCP keepalive probes start, as in Redis. A host that has vanished is detected
 /// after twice this time.
 pub const KEEPALIVE: Duration = Duration::from_secs(300);

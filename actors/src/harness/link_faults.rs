@@ -78,6 +78,13 @@ impl LinkFaults<'_> {
         self.rule(LinkAction::Reorder(500))
     }
 
+    /// Limits the link to `bytes_per_second`, for messages of all types. A sender blocks while the
+    /// connection's buffer is full.
+    #[track_caller]
+    pub fn bandwidth(self, bytes_per_second: u64) -> Self {
+        self.rule(LinkAction::Bandwidth(bytes_per_second))
+    }
+
     #[track_caller]
     fn rule(self, action: LinkAction) -> Self {
         let LinkFaults { from, to, tag, .. } = self;

@@ -18,6 +18,8 @@ pub(super) enum LinkAction {
     Delay(Range<u64>),
     Duplicate(u64),
     Reorder(u64),
+    /// Limits the link to this many bytes per second, whatever the rule's message type is.
+    Bandwidth(u64),
 }
 
 /// A rule for one direction of a link.
@@ -84,9 +86,20 @@ pub(super) fn delivery(
             LinkAction::Reorder(chance) => {
                 delivery.overtakes |= message.tolerates_reordering() && rng.chance(*chance);
             }
+            LinkAction::Bandwidth(_) => {}
         }
     }
     delivery
+}
+
+/// The bytes per second from `from` to `to`, if a rule limits them.
+pub(super) fn bandwidth(rules: &[LinkRule], from: NodeId, to: NodeId) -> Option<u64> {
+    let of_link = rules.iter().filter(|rule| (rule.from, rule.to) == (from, to));
+    let limit = |rule: &LinkRule| match rule.action {
+        LinkAction::Bandwidth(bytes) => Some(bytes.max(1)),
+        _ => None,
+    };
+    of_link.filter_map(limit).min()
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

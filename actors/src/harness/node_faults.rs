@@ -188,6 +188,18 @@ impl World {
         self.schedule(span, move |world| world.set_paused(node, false));
     }
 
+    /// Pauses a node `times` times for `pause`, and lets it run for `between` after each pause. The
+    /// first pause begins now.
+    pub fn stall(&mut self, node: impl Id, pause: Duration, between: Duration, times: u32) {
+        let node = self.checked_id(node);
+        if times > 0 {
+            self.pause(node, pause);
+            self.schedule(pause + between, move |world| {
+                world.stall(node, pause, between, times - 1)
+            });
+        }
+    }
+
     /// Returns the wall clocks of all nodes.
     pub fn clock(&mut self) -> Clocks<'_> {
         Clocks { world: self }

@@ -107,11 +107,10 @@ impl AsyncRead for SimStream {
 impl AsyncWrite for SimStream {
     fn poll_write(
         self: Pin<&mut Self>,
-        _: &mut Context<'_>,
+        cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let written = self.wire.borrow_mut().write(self.connection, self.side, bytes);
-        Poll::Ready(written.map(|()| bytes.len()))
+        self.wire.borrow_mut().write(self.connection, self.side, bytes, cx.waker())
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {

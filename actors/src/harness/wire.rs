@@ -11,8 +11,8 @@
 //!   restart it answers segments of old connections with RST.
 //! - A paused node still accepts connections and acknowledges bytes.
 //!
-//! Bandwidth and buffers are unlimited, so a slow reader never blocks a writer. Bytes are never
-//! corrupted; the codec's tests cover that.
+//! A writer blocks only on a link with a limited bandwidth, while [`UNSENT_BYTES_MAX`] wait there.
+//! Receive buffers are unlimited. Bytes are never corrupted; the codec's tests cover that.
 
 #![allow(clippy::indexing_slicing, reason = "pairs of two ends, indexed by 0 and 1 only")]
 
@@ -28,7 +28,7 @@ use crate::{
     bridge::{
         codec::{Decoded, Decoder, FRAME_BYTES_MAX, front_bytes},
         hello::{MAGIC, PACKET_HEADER_BYTES},
-        net::UNACKNOWLEDGED_TIME_MAX,
+        net::{UNACKNOWLEDGED_TIME_MAX, UNSENT_BYTES_MAX},
     },
     storage::MemoryIdentity,
 };
@@ -46,13 +46,16 @@ use std::{
     net::SocketAddr,
     ops::Range,
     rc::Rc,
-    task::Waker,
+    task::{Poll, Waker},
 };
 use tokio::time::Instant;
 
 /// Indexes of the two ends of a connection.
 pub(super) const DIALER: usize = 0;
 pub(super) const LISTENER: usize = 1;
+
+/// The most bytes that a link with a limited bandwidth transmits in one event.
+const BURST_BYTES: usize = 4_096;
 
 #[derive(Clone, Debug)]
 enum Segment {
@@ -78,6 +81,12 @@ enum Event {
         from: usize,
         since: u64,
     },
+    /// The first `bytes` of the unsent ones have passed a link with a limited bandwidth.
+    Transmit {
+        connection: u64,
+        from: usize,
+        bytes: usize,
+    },
     Wake(Waker),
 }
 
@@ -94,7 +103,10 @@ pub(super) struct Endpoint {
 /// One direction of a connection. `pipes[i]` carries the bytes that `ends[i]` writes.
 #[derive(Default)]
 struct Pipe {
-    /// Written bytes that do not yet form a whole segment.
+    /// Written bytes that wait for bandwidth. An [`Event::Transmit`] is due while there are any.
+    unsent: BytesMut,
+    blocked_writer: Option<Waker>,
+    /// Transmitted bytes that do not yet form a whole segment.
     partial: BytesMut,
     /// The arrival time of the latest in-order segment.
     last_due: u64,
@@ -293,6 +305,7 @@ impl Wire {
     pub(super) fn close(&mut self, connection: u64, side: usize) {
         let Some(conn) = self.connections.get_mut(&connection) else { return };
         conn.ends[side].dropped = true;
+        conn.pipes[side].unsent.clear();
         let (node, incarnation) = (conn.nodes[side], conn.incarnations[side]);
         if conn.ends.iter().all(|end| end.dropped) {
             self.connections.remove(&connection);
@@ -301,14 +314,66 @@ impl Wire {
         }
     }
 
-    /// Buffers written bytes and sends all complete segments.
-    pub(super) fn write(&mut self, connection: u64, side: usize, bytes: &[u8]) -> io::Result<()> {
+    /// Takes as many of the bytes as the connection's buffer has room for, or registers `waker`.
+    pub(super) fn write(
+        &mut self,
+        connection: u64,
+        side: usize,
+        bytes: &[u8],
+        waker: &Waker,
+    ) -> Poll<io::Result<usize>> {
         let conn = self.connections.get_mut(&connection).ok_or(io::ErrorKind::NotConnected)?;
+        if let Some(error) = conn.ends[side].error {
+            return Poll::Ready(Err(error.into()));
+        }
+        let limit = message_faults::bandwidth(&self.rules, conn.nodes[side], conn.nodes[1 - side]);
+        let pipe = &mut conn.pipes[side];
+        let was_idle = pipe.unsent.is_empty();
+        if was_idle && limit.is_none() {
+            return Poll::Ready(self.transmit(connection, side, bytes).map(|()| bytes.len()));
+        }
+        let room = UNSENT_BYTES_MAX as usize - pipe.unsent.len();
+        if room == 0 {
+            pipe.blocked_writer = Some(waker.clone());
+            return Poll::Pending;
+        }
+        let taken = bytes.len().min(room);
+        pipe.unsent.extend_from_slice(&bytes[..taken]);
+        if was_idle {
+            self.schedule_transmission(connection, side);
+        }
+        Poll::Ready(Ok(taken))
+    }
+
+    fn schedule_transmission(&mut self, connection: u64, from: usize) {
+        let Some(conn) = self.connections.get(&connection) else { return };
+        let bytes = conn.pipes[from].unsent.len().min(BURST_BYTES);
+        let limit = message_faults::bandwidth(&self.rules, conn.nodes[from], conn.nodes[1 - from]);
+        if bytes > 0 {
+            let micros = limit.map_or(0, |limit| (bytes as u64 * 1_000_000).div_ceil(limit));
+            self.at(self.now() + micros, Event::Transmit { connection, from, bytes });
+        }
+    }
+
+    /// As in Linux, a blocked writer wakes once half of the buffer is free.
+    fn transmit_unsent(&mut self, connection: u64, side: usize, bytes: usize) {
+        let Some(conn) = self.connections.get_mut(&connection) else { return };
+        let pipe = &mut conn.pipes[side];
+        let burst = pipe.unsent.split_to(bytes.min(pipe.unsent.len()));
+        if pipe.unsent.len() <= UNSENT_BYTES_MAX as usize / 2 {
+            wake(&mut pipe.blocked_writer);
+        }
+        if let Err(error) = self.transmit(connection, side, &burst) {
+            self.break_end(connection, side, error.kind());
+        }
+        self.schedule_transmission(connection, side);
+    }
+
+    /// Sends the segments that `bytes` complete.
+    fn transmit(&mut self, connection: u64, side: usize, bytes: &[u8]) -> io::Result<()> {
+        let Some(conn) = self.connections.get_mut(&connection) else { return Ok(()) };
         let (node, peer) = (conn.nodes[side], conn.nodes[1 - side]);
         let incarnation = conn.incarnations[side];
-        if let Some(error) = conn.ends[side].error {
-            return Err(error.into());
-        }
         conn.pipes[side].partial.extend_from_slice(bytes);
         loop {
             // An injected fault may have crashed the node when it sent the previous message.
@@ -414,6 +479,9 @@ impl Wire {
         match entry.remove() {
             Event::Arrive { connection, from, segment } => self.arrive(connection, from, segment),
             Event::GiveUp { connection, from, since } => self.give_up(connection, from, since),
+            Event::Transmit { connection, from, bytes } => {
+                self.transmit_unsent(connection, from, bytes)
+            }
             Event::Wake(waker) => waker.wake(),
         }
         true
@@ -444,6 +512,7 @@ impl Wire {
             let between = connection.nodes == [one, other] || connection.nodes == [other, one];
             if between {
                 connection.ends.iter_mut().for_each(|end| wake(&mut end.waker));
+                connection.pipes.iter_mut().for_each(|pipe| wake(&mut pipe.blocked_writer));
             }
             !between
         });

@@ -30,6 +30,7 @@ mod events;
 mod harness;
 mod idempotency;
 mod light_clients;
+mod links;
 mod listings;
 mod operator;
 mod overload;

@@ -29,7 +29,7 @@ const MARGIN: Duration = ms(1_500);
 /// Whether the case's link faults and timeouts are mild enough to require replies at all.
 pub(super) fn guarantees_replies(case: &Case) -> bool {
     let tolerates = |action: &LinkAction| match action {
-        LinkAction::DropFirst(_) | LinkAction::Drop(_) => false,
+        LinkAction::DropFirst(_) | LinkAction::Drop(_) | LinkAction::Bandwidth(_) => false,
         LinkAction::Delay(range) => {
             Duration::from_micros(range.end) * 2 <= case.config.request_timeout
         }

@@ -17,6 +17,7 @@
 //! | times | timeouts, deadlines, link latencies, sync times and offsets of the wall clocks |
 //! | clients | 3, 5 or 10 on 1 to 10 keys, sometimes with large or expiring values |
 //! | faults | any [`Fault`]; those of clients occur in a quarter of the seeds |
+//! | [slowdowns](super::slowdowns) | one seed in seven |
 //! | [ring changes](super::ring) | a fifth of the seeds |
 //! | [pipelines](super::pipelines) | about one seed in seven |
 //! | [tiny pages](super::paged) | one seed in 25, and more of those with ring changes |
@@ -159,6 +160,7 @@ impl Case {
             ring::add_ring_changes(&mut case, &mut draw.rng);
         }
         super::pipelines::add_pipelines(&mut case);
+        super::slowdowns::add_slowdowns(&mut case);
         case
     }
 

@@ -34,6 +34,12 @@ pub(super) enum Fault {
     Pause {
         node: NodeId,
     },
+    /// The node pauses again and again, and runs for `between` after each pause.
+    Stalls {
+        node: NodeId,
+        pause: Duration,
+        between: Duration,
+    },
     Cut {
         from: NodeId,
         to: NodeId,
@@ -107,6 +113,7 @@ impl Fault {
             Fault::LoseTail { .. } => "truncated journal",
             Fault::OlderCopy { .. } => "older copy",
             Fault::Pause { .. } => "pause",
+            Fault::Stalls { .. } => "repeated stalls",
             Fault::Cut { .. } => "one-way cut",
             Fault::Reset { .. } => "connection reset",
             Fault::Partition { outward: false, .. } => "partition",
@@ -127,6 +134,7 @@ impl Fault {
                 LinkAction::Delay(_) => "slow link",
                 LinkAction::Duplicate(_) => "duplicating link",
                 LinkAction::Reorder(_) => "reordering link",
+                LinkAction::Bandwidth(_) => "link with little bandwidth",
             },
         }
     }
@@ -140,6 +148,7 @@ impl Fault {
             | Fault::LoseTail { node, .. }
             | Fault::OlderCopy { node }
             | Fault::Pause { node }
+            | Fault::Stalls { node, .. }
             | Fault::Disk { node, .. }
             | Fault::NearlyFull { node, .. }
             | Fault::SlowDisk { node, .. }
@@ -193,6 +202,13 @@ impl fmt::Display for ScheduledFault {
                 "{node} crashes, restarts, and after{after} is restored from an older copy"
             ),
             Fault::Pause { node } => write!(f, "{node} is paused for{after}"),
+            Fault::Stalls { node, pause, between } => {
+                let (pause, between) = (pause.as_millis(), between.as_millis());
+                write!(
+                    f,
+                    "{node} stalls for {pause} ms and runs for {between} ms, in turns for{after}"
+                )
+            }
             Fault::Cut { from, to } => write!(f, "{from} → {to} is cut for{after}"),
             Fault::Reset { one, other } => {
                 write!(f, "the connections between {one} and {other} are reset")
@@ -239,6 +255,7 @@ impl fmt::Display for ScheduledFault {
                     )?,
                     LinkAction::Duplicate(part) => write!(f, "are duplicated, {part} of 1000")?,
                     LinkAction::Reorder(part) => write!(f, "are reordered, {part} of 1000")?,
+                    LinkAction::Bandwidth(bytes) => write!(f, "share {bytes} bytes a second")?,
                 }
                 if self.duration.is_some() { write!(f, ", for{after}") } else { Ok(()) }
             }

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::harness::{
     World,
-    message_faults::{LinkRule, Step, Trigger, micros},
+    message_faults::{LinkAction, LinkRule, Step, Trigger, micros},
     ms,
     world::DirectoryCopy,
 };
@@ -338,6 +338,9 @@ impl Injector {
                 world.wire.borrow_mut().triggers.push((trigger, Default::default()));
             }
             Fault::Pause { node } => world.pause(*node, duration),
+            Fault::Stalls { node, pause, between } => {
+                self.stall(*node, (*pause, *between), end, world)
+            }
             Fault::Cut { from, to } => {
                 let (from, to) = (*from, *to);
                 world.cut(from, to, true);
@@ -400,6 +403,20 @@ impl Injector {
         true
     }
 
+    /// Unlike [`World::stall`], begins no pause after the clients have finished. The last pause
+    /// ends by `end`.
+    fn stall(&self, node: NodeId, turn: (Duration, Duration), end: u64, world: &mut World) {
+        let (pause, between) = turn;
+        if self.finished.get() || world.now() + micros(pause) > end {
+            return;
+        }
+        if world.is_running(node) {
+            world.pause(node, pause);
+        }
+        let injector = self.clone();
+        world.schedule(pause + between, move |world| injector.stall(node, turn, end, world));
+    }
+
     fn disturb_links(&self, scheduled: &ScheduledFault, rule_id: u64, world: &mut World) {
         let Fault::Link { from, to, tag, action } = &scheduled.fault else { return };
         let is = |wanted: &Option<NodeId>, node: NodeId| wanted.is_none_or(|it| it == node);
@@ -432,12 +449,16 @@ impl Injector {
             | Fault::LoseTail { node, .. }
             | Fault::OlderCopy { node }
             | Fault::Pause { node }
+            | Fault::Stalls { node, .. }
             | Fault::NearlyFull { node, .. }
             | Fault::SlowDisk { node, .. } => vec![*node],
             Fault::Cut { from, to } => vec![*from, *to],
             Fault::Reset { one, other } => vec![*one, *other],
             Fault::Partition { group, .. } => group.clone(),
-            // A temporary link fault counts as a disturbance of the sender.
+            Fault::Link { from, to, action: LinkAction::Bandwidth(_), .. } => {
+                from.iter().chain(to).copied().collect()
+            }
+            // Any other temporary link fault counts as a disturbance of the sender.
             Fault::Link { from, .. } if end > now => from.iter().copied().collect(),
             Fault::Link { .. }
             | Fault::Clock { .. }

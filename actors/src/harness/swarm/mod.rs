@@ -32,6 +32,7 @@ mod ring_tests;
 mod scripts;
 mod shrink;
 mod slow;
+mod slowdowns;
 mod stats;
 mod tables;
 
