@@ -57,6 +57,18 @@ groups:
           summary: "node {{ $labels.peer }} is suspected by {{ $value }} peers"
           description: "The node is dead, paused, partitioned, or on an overloaded host. Its keys fail over to their next replica."
 
+      # Only a running peer has dynamo_info, so a dead one raises no alert for each of its links.
+      - alert: DynamoLinkCut
+        expr: >-
+          (dynamo_peer_suspected == 1 or dynamo_peer_connected == 0)
+          and on (job, peer) label_replace(dynamo_info, "peer", "$1", "node", "(.+)")
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} does not reach node {{ $labels.peer }}, although both run"
+          description: "Requests take other paths, but one more failure can stop some keys. Check the network and the peer port between both hosts, and both logs. `dynamo status` shows each link."
+
       - alert: DynamoRequestsFail
         expr: sum by (instance) (rate(dynamo_requests_total{outcome=~"not_applied|unknown"}[3m])) > 0
         for: 3m
@@ -66,14 +78,19 @@ groups:
           summary: "{{ $labels.instance }} fails {{ $value | humanize }} operations per second"
           description: "not_applied: too few replicas answer, or the node is overloaded. unknown: the operation may or may not have been applied."
 
+      # The limit is 100 ms plus six round trips of the longest link: a write takes up to three, and a bucket's bound is
+      # up to twice its times. The low quantile leaves out the queues of an overload. The last bucket ends at 4.2 s.
       - alert: DynamoSlow
-        expr: histogram_quantile(0.99, sum by (le, instance) (rate(dynamo_request_duration_seconds_bucket[5m]))) > 0.1
+        expr: >-
+          histogram_quantile(0.99, sum by (le, instance) (rate(dynamo_request_duration_seconds_bucket[5m])))
+          > scalar(clamp_max(
+          0.1 + 6 * (max(quantile_over_time(0.1, dynamo_peer_round_trip_seconds[1h])) or vector(0)), 4))
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: "p99 latency at {{ $labels.instance }} is {{ $value | humanizeDuration }}"
-          description: "Compare dynamo_commit_duration_seconds (the disk) with dynamo_requests_in_flight (the load)."
+          description: "Compare dynamo_commit_duration_seconds (the disk) with dynamo_requests_in_flight (the load) and dynamo_peer_round_trip_seconds (the network)."
 
       # A node at its limit alternates between overloaded and not, so the share of the time counts.
       - alert: DynamoOverloaded

@@ -8,6 +8,7 @@ use super::{
 use crate::{
     common::{plural::plural, program_name},
     config::{Cluster, Node, size, time},
+    http::QuorumRules,
     tls,
 };
 use simpledynamo_actors::settings::{Durability, ReadMode, Replication};
@@ -91,7 +92,12 @@ pub(super) fn run(current: &Cluster, paths: &ClusterPaths) -> Result<(), Failure
             if !ring.is_split() && ring.map().nodes.iter().any(|node| !placement(node).is_empty()) {
                 notes.push("zones and weights take effect with `dynamo ring rebalance`".to_owned());
             }
-            warnings.extend(progress::warnings(ring.map()));
+            let mut placement = progress::warnings(ring.map());
+            if placement.is_empty() {
+                let rules = QuorumRules::from(cluster);
+                placement.extend(rules.zone_warning(&|command| paths.command(command)));
+            }
+            warnings.extend(placement);
         }
     }
     for note in notes.iter().map(|note| program_name::in_hints(note)) {

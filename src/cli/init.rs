@@ -4,6 +4,7 @@ use super::{CONFIG, ClusterPaths, Failure, out, quoted};
 use crate::{
     common::{plural::plural, program_name},
     config::{BUILT_IN, Cluster, Environment},
+    http::QuorumRules,
     tls::{
         authority::create,
         files::{AUTHORITY, AUTHORITY_KEY, CERTIFICATE, KEY},
@@ -11,7 +12,7 @@ use crate::{
 };
 use clap::Args;
 use simpledynamo_actors::settings::address::{Address, Host};
-use simpledynamo_protocol::ring::Position;
+use simpledynamo_protocol::ring::{Position, change::checked_zone};
 use std::{
     collections::BTreeSet,
     fs::{self, OpenOptions},
@@ -33,6 +34,11 @@ pub(super) struct InitArguments {
     #[arg(long, value_name = "HOST,…", value_delimiter = ',', value_parser = host)]
     nodes: Vec<Host>,
 
+    /// The zone of each of these nodes, in the same order, such as eu,eu,us,us,asia. With three or
+    /// more zones, a whole zone may fail. Default: each host is a zone.
+    #[arg(long, value_name = "ZONE,…", value_delimiter = ',', value_parser = zone, requires = "nodes")]
+    zones: Vec<String>,
+
     /// Encrypt all connections. Creates a certificate authority and a node certificate.
     #[arg(long)]
     tls: bool,
@@ -43,10 +49,14 @@ fn host(typed: &str) -> Result<Host, String> {
         .ok_or_else(|| "write IP addresses or host names, such as 10.0.0.1 or db-1".to_owned())
 }
 
+fn zone(typed: &str) -> Result<String, String> {
+    checked_zone(typed.trim()).map(str::to_owned)
+}
+
 /// Writes the configuration and, with `--tls`, the certificates. Never overwrites a file.
 pub(super) fn run(
     paths: &ClusterPaths,
-    InitArguments { nodes, tls }: &InitArguments,
+    InitArguments { nodes, zones, tls }: &InitArguments,
 ) -> Result<(), Failure> {
     let path = &paths.config;
     let cannot =
@@ -54,12 +64,20 @@ pub(super) fn run(
     if nodes.len() > NODES_MAX {
         return Err(Failure::new(format!("a cluster can have at most {NODES_MAX} nodes")));
     }
+    if !zones.is_empty() && zones.len() != nodes.len() {
+        return Err(Failure::usage(format!(
+            "--zones names {} for {}: give each node its zone, in the order of --nodes, and repeat \
+             a zone that has several nodes",
+            plural(zones.len(), "zone"),
+            plural(nodes.len(), "node")
+        )));
+    }
     let has_data = fs::read_dir(&paths.data_dir).is_ok_and(|mut dirs| dirs.next().is_some());
     let mut text = match nodes.is_empty() {
         // The directories of the built-in cluster must still open with the new file.
         true if has_data => BUILT_IN.to_owned(),
         true => for_new_cluster(BUILT_IN),
-        false => config_for_hosts(nodes).map_err(cannot)?,
+        false => config_for_hosts(nodes, zones).map_err(cannot)?,
     };
     if *tls {
         for line in ["[tls]", "certificate = ", "key = ", "authority = "] {
@@ -127,14 +145,17 @@ pub(super) fn run(
             String::new()
         }
     ))?;
-    for node in &cluster.nodes {
+    let zone_width = zones.iter().map(|zone| zone.len() + 1).max().unwrap_or(0);
+    for (index, node) in cluster.nodes.iter().enumerate() {
         out::line(format!(
-            "  {:<15} {program} node {}{option}",
+            "  {:<15} {:<zone_width$}{program} node {}{option}",
             node.client.host.to_string(),
+            zones.get(index).map_or("", String::as_str),
             node.id
         ))?;
     }
-    if let Some(warning) = fault_tolerance_warning(&cluster) {
+    let of_zones = || QuorumRules::from(&cluster).zone_warning(&|command| paths.command(command));
+    if let Some(warning) = fault_tolerance_warning(&cluster).or_else(of_zones) {
         out::note(format!("{}warning:{} {warning}", out::YELLOW, out::PLAIN));
     }
     Ok(())
@@ -188,8 +209,9 @@ fn for_new_cluster(text: &str) -> String {
     )
 }
 
-/// Builds the text of a `cluster.toml` with one node on each of these hosts.
-fn config_for_hosts(nodes: &[Host]) -> io::Result<String> {
+/// Builds the text of a `cluster.toml` with one node on each of these hosts. `zones` is empty, or
+/// has the zone of each node.
+fn config_for_hosts(nodes: &[Host], zones: &[String]) -> io::Result<String> {
     let (head, _) = BUILT_IN.split_once("\n[[node]]").unwrap_or((BUILT_IN, ""));
     let (_, head) = head.split_once('\n').unwrap_or_default();
     let title =
@@ -221,7 +243,9 @@ fn config_for_hosts(nodes: &[Host]) -> io::Result<String> {
             address(13_108)
         ));
         text.push_str(&format!("sentinel = \"{}\"\n", address(15_108)));
-        if has_zones {
+        if let Some(zone) = zones.get(index) {
+            text.push_str(&format!("zone = {}\n", toml::Value::from(zone.as_str())));
+        } else if has_zones {
             text.push_str(&format!("zone = \"host-{}\"\n", first_on(host) + 1));
         }
     }
@@ -256,7 +280,7 @@ mod tests {
     fn tls_table_names_the_created_files() {
         let dir = tempfile::tempdir().unwrap();
         let paths = ClusterPaths { config: dir.path().join("c.toml"), data_dir: "data".into() };
-        run(&paths, &InitArguments { nodes: Vec::new(), tls: true }).unwrap();
+        run(&paths, &InitArguments { nodes: Vec::new(), zones: Vec::new(), tls: true }).unwrap();
         let cluster = Cluster::load(&paths.config, &Environment::default()).unwrap();
         assert!(cluster.nodes.iter().all(|node| node.tls.is_some()));
         crate::tls::TlsPorts::load(&cluster.tls.unwrap()).unwrap();
@@ -268,7 +292,7 @@ mod tests {
         let paths = ClusterPaths { config: dir.path().join("c.toml"), data_dir: "data".into() };
         let tls = dir.path().join(TLS);
         fs::create_dir(&tls).unwrap();
-        let arguments = InitArguments { nodes: Vec::new(), tls: true };
+        let arguments = InitArguments { nodes: Vec::new(), zones: Vec::new(), tls: true };
         let why = run(&paths, &arguments).unwrap_err().to_string();
         assert!(why.contains("already exists: move it away"), "{why}");
         assert_eq!(fs::read_dir(&tls).unwrap().count(), 0);
@@ -281,7 +305,7 @@ mod tests {
     fn a_cluster_that_cannot_lose_a_host_gets_a_warning() {
         let warning = |hosts: &str| {
             let nodes: Vec<Host> = hosts.split(',').map(|name| host(name).unwrap()).collect();
-            let text = config_for_hosts(&nodes).unwrap();
+            let text = config_for_hosts(&nodes, &[]).unwrap();
             let cluster = Cluster::parse(Path::new("c.toml"), &text, &Environment::default());
             fault_tolerance_warning(&cluster.unwrap())
         };
@@ -296,7 +320,7 @@ mod tests {
         for count in [1, 2, 3, 5, 8] {
             let nodes: Vec<Host> =
                 (0..count).map(|at| Host::Ip([10, 0, 0, 1 + at].into())).collect();
-            let text = config_for_hosts(&nodes).unwrap();
+            let text = config_for_hosts(&nodes, &[]).unwrap();
             let cluster =
                 Cluster::parse(Path::new("c.toml"), &text, &Environment::default()).unwrap();
             assert!(cluster.nodes.iter().all(|node| node.sentinel.is_some()));

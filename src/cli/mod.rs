@@ -24,6 +24,7 @@ mod import;
 mod init;
 mod join;
 mod keys;
+mod links;
 mod logs;
 mod manual;
 mod missing_types;

@@ -8,7 +8,7 @@
 
 use super::backup::file_size;
 use super::{
-    ClusterPaths, Failure, backlogs, entity_faults, file_edits, foreign, in_runtime,
+    ClusterPaths, Failure, backlogs, entity_faults, file_edits, foreign, in_runtime, links,
     out::{self, BOLD, GREEN, PLAIN, RED, YELLOW},
     pending_settings, safe_to_stop,
     status_timeout::StatusTimeout,
@@ -31,7 +31,7 @@ use nix::unistd::Pid;
 use serde::Serialize;
 use simpledynamo_actors::common::metrics::LARGEST_GROUPS;
 use simpledynamo_actors::messages::Phase;
-use simpledynamo_protocol::ring::NodeId;
+use simpledynamo_protocol::ring::{NodeId, Ring, map::RingNode};
 use std::{cmp::Reverse, collections::BTreeSet};
 use std::{
     io::{self, IsTerminal},
@@ -84,6 +84,8 @@ pub(super) struct PolledNode {
     client: String,
     peer: String,
     http: String,
+    /// The node's named zone, or else its host.
+    pub(super) zone: String,
     /// The fraction of the ring that the node coordinates, 0 to 1.
     share: f64,
     /// Why the node did not answer.
@@ -315,8 +317,7 @@ pub(super) async fn all(
     let ring = cluster.ring();
     let nodes = ring.nodes().map(|id| cluster.node(id)).collect::<Result<Vec<_>, _>>()?;
     let limit = StatusTimeout::start();
-    let polls =
-        nodes.into_iter().map(|node| poll_node(cluster, paths, node, ring.share(node.id), &limit));
+    let polls = nodes.into_iter().map(|node| poll_node(cluster, paths, node, &ring, &limit));
     Ok(join_all(polls).await)
 }
 
@@ -333,7 +334,7 @@ async fn poll_node(
     cluster: &Cluster,
     paths: &ClusterPaths,
     node: &Node,
-    share: f64,
+    ring: &Ring,
     limit: &StatusTimeout,
 ) -> PolledNode {
     // The process keeps its addresses after an edit of the file.
@@ -362,7 +363,8 @@ async fn poll_node(
         client: node.client.to_string(),
         peer: node.peer.to_string(),
         http: node.http.to_string(),
-        share,
+        zone: ring.node(node.id).map_or("", RingNode::zone_or_host).to_owned(),
+        share: ring.share(node.id),
         error,
         status: answer.ok(),
         missing_entity_types: Vec::new(),
@@ -400,6 +402,7 @@ fn print_table(
         "SUSPECTS"
     ))?;
     polled.iter().try_for_each(|node| out::line(row(node)))?;
+    links::print(&cluster.ring(), polled)?;
     print_remote_actors(polled)?;
     let pages = polled.iter().flat_map(|node| &node.status);
     backlogs::print_singletons(pages.clone())?;
@@ -407,6 +410,10 @@ fn print_table(
     backlogs::print_tables(&waiting)?;
     print_groups(polled)?;
     note_unoptimized_nodes(polled);
+    verdict
+        .zone_warning
+        .iter()
+        .try_for_each(|it| out::line(format!("{YELLOW}warning{PLAIN}: {it}")))?;
     for node in polled {
         let Some(page) = &node.status else { continue };
         for what in page.warnings().chain(&page.page_progress()) {

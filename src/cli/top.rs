@@ -62,6 +62,7 @@ struct RecentRequest {
 #[derive(Default)]
 struct Screen {
     verdict: String,
+    zone_warning: Option<String>,
     polled: Vec<PolledNode>,
     /// The slowest recent request, and when it was seen.
     slowest: Option<(Instant, RecentRequest)>,
@@ -101,7 +102,9 @@ async fn watch(
                 current = crate::client::ring::current(&current).await;
                 let cluster = &current;
                 screen.update(all(cluster, paths).await?);
-                screen.verdict = verdict(cluster, paths, &screen.polled).line;
+                let verdict = verdict(cluster, paths, &screen.polled);
+                screen.verdict = verdict.line;
+                screen.zone_warning = verdict.zone_warning;
                 let answers = |node: &&Node| screen.polled.iter().any(|it| it.id == node.id.0 && it.status.is_some());
                 if let Some(node) = cluster.nodes.iter().find(answers) {
                     screen.track_slowest(latest(node, cluster).await);
@@ -191,6 +194,8 @@ impl Screen {
                 Line::from(format!("{}: {}", node.id, printable(what))).fg(Color::Yellow)
             })
         });
+        let zones = self.zone_warning.iter().map(|it| Line::from(it.as_str()).fg(Color::Yellow));
+        let warnings = warnings.chain(zones);
         let slowest = self.slowest.iter().filter_map(|(_, it)| {
             let took = micros(it.took?);
             Some(Line::from(format!(

@@ -20,8 +20,8 @@ use simpledynamo_protocol::{
     ring::{NodeId, Ring, map::MovePhase},
 };
 use std::{
-    collections::BTreeSet,
-    time::{SystemTime, UNIX_EPOCH},
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 pub(super) struct MetricInputs<'a> {
@@ -31,6 +31,9 @@ pub(super) struct MetricInputs<'a> {
     pub(super) ring: &'a Ring,
     /// The causes that block the ring's change.
     pub(super) ring_waits: usize,
+    /// The number of zones whose loss would leave keys without a quorum.
+    pub(super) critical_zones: usize,
+    pub(super) round_trips: &'a BTreeMap<NodeId, Duration>,
     /// How far each peer's wall clock is ahead of this node's, if known.
     pub(super) clocks: Vec<(NodeId, ClockOffset)>,
     /// When the node's certificate expires, if it uses TLS.
@@ -125,6 +128,13 @@ fn ring(out: &mut Exposition, inputs: &MetricInputs<'_>) {
     out.counter("dynamo_ring_copied_bytes_total", help, inputs.metrics.moved_bytes.get());
     let help = "Causes that block the running change; reported by the keepers, 0 elsewhere.";
     out.gauge("dynamo_ring_waits", help, inputs.ring_waits);
+    let mut zones =
+        out.gauges("dynamo_zone_info", "Always 1; this node's named zone, or its host.");
+    if let Some(me) = inputs.ring.node(inputs.table.me) {
+        zones.sample(&[("node", &me.id), ("zone", &me.zone_or_host())], 1);
+    }
+    let help = "Zones whose loss would leave some keys without a quorum.";
+    out.gauge("dynamo_critical_zones", help, inputs.critical_zones);
 }
 
 fn requests(out: &mut Exposition, inputs: &MetricInputs<'_>) {
@@ -331,6 +341,11 @@ fn peers(out: &mut Exposition, inputs: &MetricInputs<'_>) {
     let help = "The expected round trip to the slowest peer.";
     let round_trip = inputs.admission.round_trip_micros as f64 / 1e6;
     out.gauge("dynamo_slowest_round_trip_seconds", help, round_trip);
+    let help = "The measured round trip to the peer; absent while the peer is silent.";
+    let mut round_trips = out.gauges("dynamo_peer_round_trip_seconds", help);
+    for (peer, time) in inputs.round_trips {
+        round_trips.sample(&[("peer", peer)], time.as_secs_f64());
+    }
     let help = "The sum of the epochs of this node's chains; each reconfiguration raises it.";
     out.gauge("dynamo_chain_epochs", help, metrics.chain_epochs.get());
     let mut suspected = out.gauges("dynamo_peer_suspected", "1 while this node suspects the peer.");
@@ -432,7 +447,7 @@ mod tests {
         command::{Command, Reply},
         routing::Verdict,
     };
-    use std::{collections::BTreeMap, fs, path::Path, time::Duration};
+    use std::{fs, path::Path};
 
     /// Renders the metrics of a node with one peer and one request, so that each has samples.
     fn text() -> String {
@@ -461,6 +476,8 @@ mod tests {
             damaged_stores: 1,
             ring: &Ring::new([NodeId(5), peer], 2),
             ring_waits: 0,
+            critical_zones: 0,
+            round_trips: &[(peer, Duration::from_millis(70))].into(),
             status: &Status::default(),
             table: &Table { me: NodeId(5), nodes: vec![member] },
             traffic: &Traffic { links: vec![link], ..Traffic::default() },
@@ -538,6 +555,7 @@ mod tests {
         }
         let bucket = "dynamo_request_duration_seconds_bucket{command=\"get\",le=\"0.000512\"} 1\n";
         assert!(text.contains(bucket), "{text}");
+        assert!(text.contains("dynamo_peer_round_trip_seconds{peer=\"7\"} 0.07\n"));
         assert!(text.contains("dynamo_peer_suspected{peer=\"7\"} 1\n"));
         assert!(text.contains("dynamo_peer_clock_offset_seconds{peer=\"7\"} -2700.5\n"));
         assert!(text.contains("dynamo_certificate_expiry_time_seconds 1900000000\n"));

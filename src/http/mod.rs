@@ -74,6 +74,7 @@ use simpledynamo_protocol::{
     ring::{NodeId, Ring},
 };
 use std::{
+    collections::BTreeMap,
     path::PathBuf,
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -148,7 +149,7 @@ pub struct HttpSettings {
     pub entities: EntityTypes,
     pub tls: Option<TlsPort>,
     /// See [`StatusPage::settings`].
-    pub start_settings: std::collections::BTreeMap<String, String>,
+    pub start_settings: BTreeMap<String, String>,
     /// Becomes true at the first step of a stop. The server runs until the last one.
     pub is_stopping: watch::Receiver<bool>,
 }
@@ -272,6 +273,8 @@ struct ActorReplies {
     table: Table,
     traffic: Traffic,
     ring: Ring,
+    /// The measured round trips to the peers that answer.
+    round_trips: BTreeMap<NodeId, Duration>,
 }
 
 impl HttpState {
@@ -286,6 +289,7 @@ impl HttpState {
                 table,
                 traffic,
                 ring: self.node.ring.get(),
+                round_trips: self.node.admission.round_trips(),
             })
         };
         timeout(RESPONSE_TIMEOUT, all).await.ok()?.ok()
@@ -365,17 +369,21 @@ async fn status(State(state): State<HttpState>) -> Response {
 }
 
 async fn metrics_text(State(state): State<HttpState>) -> Response {
-    let Some(ActorReplies { status, table, traffic, ring }) = state.report().await else {
+    let Some(ActorReplies { status, table, traffic, ring, round_trips }) = state.report().await
+    else {
         return unavailable();
     };
     let entities = EntityStatus::read(&state).await;
     let admission = state.admission.borrow().clone();
+    let rules = QuorumRules { ring: ring.clone(), ..state.settings.quorums.clone() };
     let text = metrics::render(&metrics::MetricInputs {
         status: &status,
         table: &table,
         traffic: &traffic,
         ring: &ring,
         ring_waits: state.ring_waits.count(&state, &ring).await,
+        critical_zones: rules.critical_zones().len(),
+        round_trips: &round_trips,
         clocks: state.node.peers.clocks(),
         certificate_end: state.settings.tls.as_ref().map(|tls| tls.expiry().0),
         damaged_stores: damaged_stores(&state.settings.dir).len(),

@@ -8,7 +8,7 @@ use simpledynamo_data::value::key_groups::client_name;
 use simpledynamo_protocol::message::MessageClass;
 use simpledynamo_protocol::register::digest::GroupSize;
 use simpledynamo_protocol::ring::{NodeId, loss::ReplicaState};
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 /// A node's status and its view of the cluster.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -108,6 +108,9 @@ pub struct StatusPage {
     pub load: Load,
     #[serde(default)]
     pub links: Vec<LinkRow>,
+    /// The node's named zone, or else its host. `None` for an older node.
+    #[serde(default)]
+    pub zone: Option<String>,
     /// `None` for an older node, whose entity types are unknown.
     #[serde(default)]
     pub entities: Option<EntityStatus>,
@@ -167,6 +170,10 @@ pub struct LinkRow {
     pub waiting_bytes: u64,
     /// Messages sent since the start, by kind: `request`, `prepare`, `accept`, `read`, `other`.
     pub sent: BTreeMap<String, u64>,
+    /// The measured round trip, accurate to 1 ms. `None` while the peer is silent, and for an older
+    /// node.
+    #[serde(default)]
+    pub round_trip_micros: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -246,7 +253,7 @@ impl StatusPage {
     }
 
     pub(super) fn new(
-        ActorReplies { status, table, traffic, ring }: &ActorReplies,
+        ActorReplies { status, table, traffic, ring, round_trips }: &ActorReplies,
         without_vote: &[NodeId],
         differences: Vec<String>,
         load: Load,
@@ -309,17 +316,19 @@ impl StatusPage {
             admission: None,
             settings: BTreeMap::new(),
             remote_actors: Vec::new(),
-            links: traffic.links.iter().map(link).collect(),
+            links: traffic.links.iter().map(|it| link(it, round_trips.get(&it.peer))).collect(),
+            zone: ring.node(table.me).map(|node| node.zone_or_host().to_owned()),
         }
     }
 }
 
-fn link(link: &LinkStats) -> LinkRow {
+fn link(link: &LinkStats, round_trip: Option<&Duration>) -> LinkRow {
     let sent = MessageClass::ALL.iter().map(|class| class.name().to_owned()).zip(link.sent);
     LinkRow {
         to: link.peer.0,
         connected: link.connected,
         waiting_bytes: link.waiting as u64,
         sent: sent.collect(),
+        round_trip_micros: round_trip.and_then(|time| time.as_micros().try_into().ok()),
     }
 }

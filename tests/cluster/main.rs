@@ -54,6 +54,7 @@ mod stalls;
 mod torture;
 mod unfinished_imports;
 mod workers;
+mod zones;
 
 /// The nodes' allocator. It also speeds up the allocation-heavy simulations.
 #[global_allocator]

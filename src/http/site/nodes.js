@@ -62,11 +62,12 @@ export class Nodes {
     this.root.replaceChildren(el("table", {}, caption, el("thead", {}, head), el("tbody", {}, ...body)));
   }
 
-  update(nodes, me) {
+  update(nodes, me, zoneWarning) {
     if (nodes.length !== this.rows.size || nodes.some((node) => !this.rows.has(node.id))) this.draw(nodes, me);
     const told = nodes
       .filter((node) => node.status && standing(node.state).kind !== "bad")
       .flatMap((node) => warnings(node.status).map((warning) => `Node ${node.id}: ${warning}`));
+    if (zoneWarning) told.push(`Zones: ${zoneWarning}`);
     if (told.join("\n") !== [...this.warnings.children].map((item) => item.textContent).join("\n")) {
       this.warnings.replaceChildren(...told.map((warning) => el("li", {}, warning)));
     }

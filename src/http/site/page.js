@@ -59,7 +59,7 @@ function showChange(change) {
 function show() {
   ring.update(view);
   showChange(view.change);
-  nodes.update(view.nodes, view.me);
+  nodes.update(view.nodes, view.me, view.verdict?.zone_warning);
   if (view.verdict) showVerdict($("verdict"), view.verdict);
   showActors($("actors"), view.nodes);
   showSingletons($("singletons"), view.nodes);

@@ -10,6 +10,7 @@ mod recovery;
 #[cfg(test)]
 mod tests;
 mod wording;
+mod zones;
 
 use super::{Backlogs, StatusPage};
 use crate::config::{Cluster, Node};
@@ -104,6 +105,10 @@ pub(crate) struct ClusterVerdict {
     pub(crate) line: String,
     /// The nodes whose failure would stop commands that work now.
     critical_nodes: Vec<u32>,
+    /// The zones whose loss would stop commands, even with all other nodes running.
+    critical_zones: Vec<String>,
+    /// Counts as a warning in `line`, and does not affect `health`.
+    pub(crate) zone_warning: Option<String>,
     /// An overload is no value of `health`, because its readers know only the existing values.
     overloaded_nodes: Vec<u32>,
     pub(crate) next_step: Option<String>,
@@ -237,7 +242,10 @@ impl ClusterVerdict {
         command: &dyn Fn(&str) -> String,
     ) -> ClusterVerdict {
         let nodes = witnesses(rules, answers);
-        let totals = ClusterTotals::of(&rules.ring, &nodes);
+        let critical_zones = rules.critical_zones().into_keys().map(str::to_owned).collect();
+        let zone_warning = rules.zone_warning(command);
+        let mut totals = ClusterTotals::of(&rules.ring, &nodes);
+        totals.warnings += usize::from(zone_warning.is_some());
         let is_refused = |(_, answer): &(_, _)| matches!(answer, StatusAnswer::WrongPassword);
         if nodes.iter().all(|node| node.page.is_none()) && answers.iter().any(is_refused) {
             let (health, next) = (Health::Unknown, wording::SET_PASSWORD);
@@ -246,6 +254,8 @@ impl ClusterVerdict {
                 health,
                 line,
                 critical_nodes: Vec::new(),
+                critical_zones,
+                zone_warning,
                 overloaded_nodes: Vec::new(),
                 next_step: Some(next.to_owned()),
                 is_only_overloaded: false,
@@ -285,6 +295,8 @@ impl ClusterVerdict {
             health,
             line,
             critical_nodes,
+            critical_zones,
+            zone_warning,
             overloaded_nodes,
             next_step,
             is_only_overloaded,

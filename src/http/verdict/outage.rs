@@ -89,7 +89,7 @@ fn connected<'a, 'b>(voters: &[&'a Witness<'b>]) -> Vec<&'a Witness<'b>> {
     voters.iter().map(heard_by).max_by_key(Vec::len).unwrap_or_default()
 }
 
-fn keys(share: f64) -> String {
+pub(super) fn keys(share: f64) -> String {
     // The sum of all shares can differ from 1 by a rounding error.
     if share > 1.0 - 1e-9 {
         return "all keys".to_owned();

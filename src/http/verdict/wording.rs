@@ -161,8 +161,8 @@ pub(super) fn name_nodes(ids: &[NodeId], total: usize) -> String {
 }
 
 /// Formats `1`, `1 and 2` or `1, 2 and 3`.
-fn list(ids: &[NodeId], conjunction: &str) -> String {
-    let mut names: Vec<_> = ids.iter().map(ToString::to_string).collect();
+pub(super) fn list(items: &[impl ToString], conjunction: &str) -> String {
+    let mut names: Vec<_> = items.iter().map(ToString::to_string).collect();
     let last = names.pop().unwrap_or_default();
     if names.is_empty() { last } else { format!("{} {conjunction} {last}", names.join(", ")) }
 }

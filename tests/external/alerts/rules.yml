@@ -105,6 +105,68 @@ tests:
     promql_expr_test:
       - { eval_time: 45m, expr: 'count_over_time(ALERTS{alertstate="firing"}[45m])', exp_samples: [] }
 
+  - name: three round trips between distant nodes are not slow
+    interval: SCRAPE
+    input_series:
+      - { series: 'dynamo_peer_round_trip_seconds{instance="a", peer="2"}', values: '0.001x200' }
+      - { series: 'dynamo_peer_round_trip_seconds{instance="b", peer="3"}', values: '0.09x200' }
+      - { series: 'dynamo_request_duration_seconds_bucket{le="0.262144", instance="a"}', values: '0x200' }
+      - { series: 'dynamo_request_duration_seconds_bucket{le="0.524288", instance="a"}', values: '0+9x200' }
+      - { series: 'dynamo_request_duration_seconds_bucket{le="+Inf", instance="a"}', values: '0+9x200' }
+    promql_expr_test:
+      - eval_time: 20m
+        expr: 'group by (alertname) (ALERTS{alertstate="firing"})'
+        exp_samples: []
+
+  - name: distant nodes can be slow too
+    interval: SCRAPE
+    input_series:
+      - { series: 'dynamo_peer_round_trip_seconds{instance="a", peer="2"}', values: '0.001x200' }
+      - { series: 'dynamo_peer_round_trip_seconds{instance="b", peer="3"}', values: '0.09x200' }
+      - { series: 'dynamo_request_duration_seconds_bucket{le="0.524288", instance="a"}', values: '0x200' }
+      - { series: 'dynamo_request_duration_seconds_bucket{le="1.048576", instance="a"}', values: '0+9x200' }
+      - { series: 'dynamo_request_duration_seconds_bucket{le="+Inf", instance="a"}', values: '0+9x200' }
+    promql_expr_test:
+      - eval_time: 20m
+        expr: 'group by (alertname) (ALERTS{alertstate="firing"})'
+        exp_samples:
+          - { labels: '{alertname="DynamoSlow"}', value: 1 }
+
+  - name: queues at the peers do not raise the limit on latency
+    interval: SCRAPE
+    input_series:
+      - { series: 'dynamo_peer_round_trip_seconds{instance="a", peer="2"}', values: '0.001x200' }
+      - { series: 'dynamo_peer_round_trip_seconds{instance="b", peer="3"}', values: '0.001x11 0.2x189' }
+      - { series: 'dynamo_request_duration_seconds_bucket{le="0.262144", instance="a"}', values: '0x200' }
+      - { series: 'dynamo_request_duration_seconds_bucket{le="0.524288", instance="a"}', values: '0+9x200' }
+      - { series: 'dynamo_request_duration_seconds_bucket{le="+Inf", instance="a"}', values: '0+9x200' }
+    promql_expr_test:
+      - eval_time: 20m
+        expr: 'group by (alertname) (ALERTS{alertstate="firing"})'
+        exp_samples:
+          - { labels: '{alertname="DynamoSlow"}', value: 1 }
+
+  - name: a cut link between running nodes raises an alert, but a dead peer or a short cut does not
+    interval: SCRAPE
+    input_series:
+      - { series: 'dynamo_info{job="dynamo", instance="a", node="1"}', values: '1x200' }
+      - { series: 'dynamo_info{job="dynamo", instance="b", node="2"}', values: '1x200' }
+      - { series: 'dynamo_info{job="dynamo", instance="c", node="3"}', values: '1x200' }
+      - { series: 'dynamo_info{job="dynamo", instance="d", node="4"}', values: '1x3 stale' }
+      - { series: 'dynamo_peer_suspected{job="dynamo", instance="a", peer="2"}', values: '1x200' }
+      - { series: 'dynamo_peer_connected{job="dynamo", instance="a", peer="2"}', values: '1x3 0x197' }
+      - { series: 'dynamo_peer_connected{job="dynamo", instance="b", peer="1"}', values: '0x200' }
+      - { series: 'dynamo_peer_suspected{job="dynamo", instance="a", peer="3"}', values: '0x9 1 0x190' }
+      - { series: 'dynamo_peer_connected{job="dynamo", instance="a", peer="3"}', values: '1x200' }
+      - { series: 'dynamo_peer_suspected{job="dynamo", instance="a", peer="4"}', values: '0x3 1x197' }
+      - { series: 'dynamo_peer_connected{job="dynamo", instance="a", peer="4"}', values: '1x3 0x197' }
+    promql_expr_test:
+      - eval_time: 20m
+        expr: 'group by (alertname, instance, peer) (count_over_time(ALERTS{alertstate="firing"}[20m]))'
+        exp_samples:
+          - { labels: '{alertname="DynamoLinkCut", instance="a", peer="2"}', value: 1 }
+          - { labels: '{alertname="DynamoLinkCut", instance="b", peer="1"}', value: 1 }
+
   - name: a large disk warns long before its reserve is touched
     interval: SCRAPE
     input_series:

@@ -12,10 +12,12 @@ use simpledynamo_protocol::{
         window::{AdmissionWindow, WINDOW_IDLE, WINDOW_MIN},
     },
     record::Key,
+    ring::NodeId,
     time::Time,
 };
 use std::{
     cell::Cell,
+    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -181,6 +183,12 @@ impl AdmissionControl {
     #[must_use]
     pub fn round_trip(&self) -> RoundTrip {
         self.0.peers.slowest()
+    }
+
+    /// See [`PeerTimes::by_peer`].
+    #[must_use]
+    pub fn round_trips(&self) -> BTreeMap<NodeId, Duration> {
+        self.0.peers.by_peer()
     }
 
     #[must_use]
