@@ -130,5 +130,6 @@ pub use simpledynamo_actors::{
 #[doc(hidden)]
 pub use simpledynamo_config::{self as config, common, tls, users};
 use simpledynamo_config::{catalog, client};
+pub use simpledynamo_data::entity::FailureKind;
 #[doc(hidden)]
 pub use simpledynamo_resp as resp;

@@ -4,7 +4,7 @@ use crate::{config::ConfigError, server::ServeError};
 use simpledynamo_actors::entity::Unwritable;
 use simpledynamo_data::common::args::Failure;
 use simpledynamo_data::common::error_code::may_have_applied;
-use simpledynamo_data::entity::fencing::OUTDATED;
+use simpledynamo_data::common::failure::{self, FailureKind, FailureText};
 use std::fmt;
 
 /// The error of opening, joining or visiting a cluster. Its text says how to fix the problem.
@@ -34,7 +34,8 @@ impl From<ServeError> for JoinError {
 /// Why a message got no reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failed {
-    /// The message had no effect and never will. The text gives the reason.
+    /// The message had no effect and never will. The text gives the reason, and [`Failed::kind`]
+    /// classifies it.
     NotHandled(String),
     /// The message may have been handled, or may still be. See
     /// [`EntityRef::once`](crate::EntityRef::once) for safe retries.
@@ -61,11 +62,37 @@ impl From<Unwritable> for Failed {
 }
 
 impl Failed {
+    /// The kind of the failure. Neither an entity's name nor a handler's text can change it, once
+    /// all nodes run release 0.7.0 or later.
+    #[must_use]
+    pub fn kind(&self) -> FailureKind {
+        self.text().kind()
+    }
+
+    /// The text that the handler has given to [`Cx::refuse`](crate::Cx::refuse). `None` for any other
+    /// kind of failure.
+    #[must_use]
+    pub fn refusal(&self) -> Option<&str> {
+        self.text().refusal()
+    }
+
+    pub(super) fn text(&self) -> FailureText<'_> {
+        match self {
+            Failed::NotHandled(why) => FailureText::read(why),
+            Failed::Unknown => FailureText::OutcomeUnknown,
+        }
+    }
+
+    /// A failure of the kind `Other`, whose text begins with a name that a user has chosen.
+    pub(super) fn other(text: String) -> Failed {
+        Failed::NotHandled(failure::other(text))
+    }
+
     /// Whether the write was refused because the fencing token of its
     /// [singleton](crate::Joining::singleton) is outdated. A retry cannot succeed.
     #[must_use]
     pub fn is_fenced(&self) -> bool {
-        matches!(self, Failed::NotHandled(why) if why == OUTDATED)
+        self.kind() == FailureKind::Fenced
     }
 
     /// Classifies an error text of the cluster.
@@ -74,7 +101,7 @@ impl Failed {
     }
 
     pub(super) fn node_ended() -> Failed {
-        Failed::NotHandled("the node has ended".to_owned())
+        Failed::NotHandled(failure::NODE_ENDED.to_owned())
     }
 }
 

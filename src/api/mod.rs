@@ -4,6 +4,8 @@ mod atomic;
 mod client;
 mod entity_ref;
 mod errors;
+#[cfg(test)]
+mod failure_tests;
 mod jobs;
 mod joining;
 mod life_cycle;

@@ -5,7 +5,7 @@ use crate::client::busy::Backoff;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use simpledynamo_data::{
-    common::error_code::ErrorCode,
+    common::failure::FailureText,
     entity::{self, producer},
 };
 use simpledynamo_protocol::{
@@ -88,9 +88,10 @@ impl Drop for ProducerGuard<'_> {
 /// Whether the message itself was rejected. Any other failure is an outage of the cluster.
 /// `-OOM` is a refusal, because a waiting tell would block the reads and deletions behind it.
 fn is_refusal(failed: &Failed) -> bool {
-    use ErrorCode::{Busy, Loading, NoQuorum};
-    let Failed::NotHandled(why) = failed else { return false };
-    why != entity::DISABLED && !matches!(ErrorCode::of(why), Some(Busy | Loading | NoQuorum))
+    !matches!(
+        failed.text(),
+        FailureText::Busy | FailureText::Unavailable | FailureText::OutcomeUnknown
+    )
 }
 
 /// An ask or an atomic call that takes effect at most once, however often it is sent.
@@ -122,9 +123,7 @@ impl<'a> IdempotentWrite<'a> {
             let failed = match self.send().await {
                 Ok(Reply::Int(_)) => break Err(self.refusal.take().unwrap_or(Failed::Unknown)),
                 Ok(reply) => break Ok(reply),
-                Err(Failed::NotHandled(why)) if why == producer::REPLY_DROPPED => {
-                    break Ok(Reply::Nil);
-                }
+                Err(failed) if failed.text() == FailureText::ReplyDropped => break Ok(Reply::Nil),
                 Err(failed) => failed,
             };
             match (is_refusal(&failed), self.is_in_doubt) {

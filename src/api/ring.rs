@@ -15,7 +15,7 @@ use simpledynamo_actors::{
     messages::{QueueCapacity, RemoteRequest, errors},
 };
 use simpledynamo_data::{
-    common::args::Failure,
+    common::{args::Failure, failure::NO_ANSWER},
     entity::{fencing::FencingToken, is_delete, schema, traced},
 };
 use simpledynamo_protocol::{
@@ -207,8 +207,7 @@ impl Ring {
             let _timers = self.link.runtime.enter();
             timeout(span, answer)
         };
-        let late =
-            || if read { Failed::NotHandled("no answer in time".into()) } else { Failed::Unknown };
+        let late = || if read { Failed::NotHandled(NO_ANSWER.into()) } else { Failed::Unknown };
         answer.await.unwrap_or_else(|_| Err(late()))
     }
 

@@ -7,7 +7,7 @@ use super::{Failed, Ring, retries::IdempotentWrite};
 use parking_lot::Mutex;
 use simpledynamo_actors::common::log_limit::LogLimiter;
 use simpledynamo_actors::common::memory::{MemoryMeters, NodeBudget};
-use simpledynamo_data::common::error_code::ErrorCode;
+use simpledynamo_data::common::failure::{self, FailureKind};
 use simpledynamo_data::entity::{self, InvocationKind, fencing::FencingToken};
 use simpledynamo_protocol::{command::Command, record::Key};
 use std::{
@@ -221,15 +221,15 @@ impl TellQueues {
         }
         if self.bytes.load(SeqCst) > self.bytes_max {
             let mib = self.bytes_max >> 20;
-            let text = format!("{mib} MiB of earlier messages are waiting: call `flush` first");
+            let text = format!("{mib} {}", failure::TELLS_FULL);
             return Err(Failed::NotHandled(text));
         }
         let mut queues = self.queues.lock();
         if self.is_closed.load(SeqCst) {
-            return Err(Failed::NotHandled("this node is stopping".to_owned()));
+            return Err(Failed::NotHandled(failure::NODE_STOPPING.to_owned()));
         }
         if self.failures.lock().has_given_up(&ring.fence, &key) {
-            let text = format!("an earlier tell to {key} was given up: call `flush` first");
+            let text = format!("{}{key} was given up: call `flush` first", failure::EARLIER_TELL);
             return Err(Failed::NotHandled(text));
         }
         self.bytes.fetch_add(bytes_of(&key, &tell), SeqCst);
@@ -330,7 +330,7 @@ impl TellQueues {
 
     fn fail(&self, fence: &Fence, key: &Key, message: &str, failed: Failed) {
         self.log_limiter.warn(|| format!("{key}: the tell of {message} failed: {failed}"));
-        if matches!(&failed, Failed::NotHandled(why) if ErrorCode::Oom.matches(why)) {
+        if failed.kind() == FailureKind::DiskFull {
             self.lost.fetch_add(1, SeqCst);
         }
         self.failures.lock().entry(fence, &self.bytes).add(failed);
@@ -350,9 +350,9 @@ impl TellQueues {
     fn report_outage(&self, key: &Key, failed: &Failed) -> bool {
         let cause = match failed {
             Failed::NotHandled(why) => why.as_str(),
-            Failed::Unknown => "no answer in time",
+            Failed::Unknown => failure::NO_ANSWER,
         };
-        let text = format!("an earlier tell to {key} is still waiting: {cause}");
+        let text = format!("{}{key} is still waiting: {cause}", failure::EARLIER_TELL);
         self.log_limiter.warn(|| text.clone());
         let mut queues = self.queues.lock();
         let Some(queue) = queues.get_mut(key) else { return false };
@@ -383,7 +383,7 @@ impl TellQueues {
         }
         let not_handled: usize = dropped.values().sum();
         self.lost.fetch_add(in_doubt + not_handled, SeqCst);
-        let blocked = Failed::NotHandled(format!("an earlier tell to {key} was given up"));
+        let blocked = Failed::NotHandled(format!("{}{key} was given up", failure::EARLIER_TELL));
         let mut failures = self.failures.lock();
         for (sender, not_handled) in dropped {
             let in_doubt = if sender == fence { in_doubt } else { 0 };

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_actors::entity::Topic;
 use simpledynamo_data::{
-    common::error_code::ErrorCode,
+    common::failure::FailureKind,
     entity::topics::{self, TopicPage},
 };
 use simpledynamo_protocol::{command::Reply, record::Key};
@@ -174,9 +174,9 @@ impl<M: Serialize + DeserializeOwned> Subscription<M> {
 }
 
 fn is_transient(failed: &Failed) -> bool {
-    use ErrorCode::{Busy, Loading, NoQuorum, Refused};
-    let Failed::NotHandled(why) = failed else { return true };
-    matches!(ErrorCode::of(why), Some(Busy | Loading | NoQuorum | Refused))
+    use FailureKind::{Busy, OutcomeUnknown, Unavailable, UnknownType};
+    // A node that is not upgraded yet does not know the command.
+    matches!(failed.kind(), Busy | Unavailable | OutcomeUnknown | UnknownType)
 }
 
 /// Why a [`Subscription`] returned no message.

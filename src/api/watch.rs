@@ -65,10 +65,7 @@ impl<E: Entity> EntityWatch<E> {
     pub async fn changed(&mut self) -> Result<E, Failed> {
         self.states.changed().await.map_err(|_| Failed::node_ended())?;
         let seen = self.states.borrow_and_update().clone();
-        seen.map_or_else(
-            || Ok(E::default()),
-            |seen| entity::state(&seen).map_err(Failed::NotHandled),
-        )
+        seen.map_or_else(|| Ok(E::default()), |seen| entity::state(&seen).map_err(Failed::other))
     }
 }
 

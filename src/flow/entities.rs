@@ -11,7 +11,10 @@ use super::{
 };
 use crate::common::{plural::plural, printable::printable};
 use simpledynamo_actors::flow::{ActorKey, Span, SpanOutcome};
-use simpledynamo_data::entity::{DeliveryKind, SpanId};
+use simpledynamo_data::{
+    common::failure,
+    entity::{DeliveryKind, SpanId},
+};
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet, BinaryHeap},
@@ -93,7 +96,7 @@ pub fn message_label(span: &Span) -> String {
 /// that repeats the entity's key.
 #[must_use]
 pub fn short_reason(reason: &str, to: &str) -> String {
-    let reason = reason.strip_prefix(&format!("REFUSED {to}: ")).unwrap_or(reason);
+    let reason = reason.strip_prefix(&failure::at_entity(to, "")).unwrap_or(reason);
     cut(&printable(&reason.replace('\n', " ")), REASON_CHARS_MAX)
 }
 

@@ -5,6 +5,7 @@ use super::{
     observations::{Observation, Observations},
 };
 use simpledynamo_actors::flow::{Span, SpanOutcome};
+use simpledynamo_data::common::failure::FailureText;
 use simpledynamo_data::entity::topics::is_topic;
 use simpledynamo_data::entity::{
     BodyForm, DeadLetter, DeliveryKind, EntityTypes, Handling, HandlingError, SpanId, Waiter, jobs,
@@ -27,8 +28,15 @@ use std::{
 
 type NamedCondition = (String, Rc<dyn Fn(&Entities) -> bool>);
 
-/// The part of a refusal that tells a panic from other reasons.
-const PANICKED: &str = " panicked";
+/// Whether an error reports the panic of a handler or of a job's function.
+fn is_panic(error: &str) -> bool {
+    const PANICKED: &str = " panicked";
+    match FailureText::read(error) {
+        FailureText::HandlerFailure(why) => why.contains(PANICKED),
+        FailureText::Other => error.contains(PANICKED),
+        _ => false,
+    }
+}
 
 #[derive(Clone, Default)]
 pub(super) struct Checks {
@@ -108,7 +116,7 @@ impl Checks {
                 Outcome::Reply(_) | Outcome::NotApplied | Outcome::Unknown => None,
             });
             let mut reasons = replies.chain(spans.iter().map(|span| &span.reason));
-            if let Some(why) = reasons.find(|why| why.contains(PANICKED)) {
+            if let Some(why) = reasons.find(|why| is_panic(why)) {
                 return Err(RunFinding::new("a handler has panicked", why));
             }
         }
@@ -252,7 +260,10 @@ fn decoding_error(types: EntityTypes, key: &Key, state: &VersionedState) -> Opti
         rows: None,
     };
     let why = match (message.handle)(&handling).err()? {
-        HandlingError::Refused(refusal) => refusal.text.split_once(": its state ")?.1.to_owned(),
+        HandlingError::Refused(refusal) => match FailureText::read(&refusal.text) {
+            FailureText::HandlerFailure(why) => why.strip_prefix("its state ")?.to_owned(),
+            _ => return None,
+        },
         HandlingError::Newer => format!("has version {}, not {}", state.version, entity.version),
         HandlingError::Slow | HandlingError::NeedsRows(_) => return None,
     };

@@ -2,6 +2,7 @@
 
 use super::{Handle, encoding};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser::SerializeStruct};
+use simpledynamo_data::common::failure::{self, FailureKind, FailureText};
 
 /// The message that answers [`Cx::ask`](super::Cx::ask) of the message `M` to an entity of type `E`.
 ///
@@ -13,6 +14,28 @@ pub struct Answer<E: Handle<M>, M> {
     pub message: M,
     /// Its reply, or the reason why the message was not handled and never will be.
     pub reply: Result<E::Reply, String>,
+}
+
+impl<E: Handle<M>, M> Answer<E, M> {
+    /// The answer that follows if the entity `from` calls `cx.refuse(why)`, for unit tests.
+    #[must_use]
+    pub fn refused(from: &str, message: M, why: &str) -> Answer<E, M> {
+        let reply = Err(failure::refusal(format_args!("{}/{from}", E::NAME), why));
+        Answer { from: from.to_owned(), message, reply }
+    }
+
+    /// Why the message was not handled. `None` if it was.
+    #[must_use]
+    pub fn failure_kind(&self) -> Option<FailureKind> {
+        Some(FailureText::read(self.reply.as_ref().err()?).kind())
+    }
+
+    /// The text that the handler has given to [`Cx::refuse`](super::Cx::refuse), or its beginning if
+    /// the whole error exceeds 1,000 characters. `None` for a reply, and for any other failure.
+    #[must_use]
+    pub fn refusal(&self) -> Option<&str> {
+        FailureText::read(self.reply.as_ref().err()?).refusal()
+    }
 }
 
 /// The runtime assembles an answer from the encoded message and the encoded reply.

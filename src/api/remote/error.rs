@@ -50,10 +50,6 @@ impl std::error::Error for RemoteError {}
 
 impl From<RemoteError> for Failed {
     fn from(error: RemoteError) -> Failed {
-        if error.kind.may_be_handled() {
-            Failed::Unknown
-        } else {
-            Failed::NotHandled(error.to_string())
-        }
+        if error.kind.may_be_handled() { Failed::Unknown } else { Failed::other(error.to_string()) }
     }
 }

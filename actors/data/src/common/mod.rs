@@ -1,7 +1,9 @@
-//! Utilities: argument parsing, error codes, numbers, glob patterns, small byte strings and an RNG.
+//! Utilities: argument parsing, error codes and kinds, numbers, glob patterns, small byte strings
+//! and an RNG.
 
 pub mod args;
 pub mod error_code;
+pub mod failure;
 pub mod glob;
 pub(crate) mod long_double;
 pub mod number;

@@ -1,5 +1,6 @@
 //! Fencing tokens: a write of a singleton takes effect only while a key holds the writer's token.
 
+pub use crate::common::failure::OUTDATED;
 use crate::{
     operation::{Command, TypedCommand},
     value::Key,
@@ -9,9 +10,6 @@ use bytes::Bytes;
 /// `TOKEN_KEY TOKEN COMMAND KEY [ARGUMENT …]`. No coordinator executes it, so the nodes
 /// of older releases need not know it.
 pub(crate) const FENCED: &str = "entity|fenced";
-
-/// The error of a write whose token is no longer in the token key.
-pub const OUTDATED: &str = "REFUSED - not applied: the fencing token of the singleton is outdated";
 
 pub const TOKEN_PREFIX: &str = "@singleton:";
 

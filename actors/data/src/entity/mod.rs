@@ -6,6 +6,7 @@
 //! the new state is replicated like any other value.
 
 use crate::{
+    common::failure,
     operation::{Command, TypedCommand},
     types::{StoredEntity, packed},
     value::{Datum, Key, Value, WallMillis},
@@ -35,6 +36,7 @@ mod snapshot;
 pub mod subscriptions;
 pub mod topics;
 
+pub use crate::common::failure::{DISABLED, FailureKind, TABLES_DISABLED, UNKNOWN_AT_NODE};
 pub use crate::types::{
     MessageStats,
     delivery_kind::DeliveryKind,
@@ -112,17 +114,9 @@ pub(crate) const ROWS: &str = "entity|rows";
 /// Takes or renews a worker's lease on a job. Arguments: `KEY LEASE NEXT`; see [`jobs::postpone`].
 pub(crate) const POSTPONE: &str = "entity|putoff";
 
-/// The error during a rolling upgrade, while some nodes may not support entities.
-pub const DISABLED: &str = "REFUSED - not applied: entities are disabled until every node has reported a version that supports them";
-/// The reason for a refusal during a rolling upgrade, while some nodes may not support tables.
-pub const TABLES_DISABLED: &str =
-    "tables are disabled until every node has reported a version that supports them";
-/// The same for the restore of an entity with idempotency tables.
+/// The reason why an entity with idempotency tables cannot be restored during a rolling upgrade.
 pub const IDEMPOTENCY_TABLES_DISABLED: &str =
     "the entity has more idempotency keys than an older node can read: upgrade every node first";
-/// The error of a transaction that another node may be able to run.
-pub const UNKNOWN_AT_NODE: &str =
-    "REFUSED - not applied: this node does not know the type of the entity, or the message for it";
 
 #[must_use]
 pub fn key(type_name: &str, name: &str) -> Key {
@@ -262,10 +256,7 @@ pub fn unknown_message(key: &[u8], message: &[u8], known: EntityTypes) -> String
         }
     };
     let (key, message) = (Key::from(key), Key::from(message));
-    format!(
-        "REFUSED {key}: not applied: no node that was asked knows this entity type with a message \
-         {message}; {advice}"
-    )
+    failure::at_entity(key, format!("{} with a message {message}; {advice}", failure::UNKNOWN_TYPE))
 }
 
 /// The argument for [`wake`] and [`deliver`] that makes a dead letter of a message that the

@@ -5,6 +5,7 @@
 //! producer. An older node takes the id for an ordinary idempotency key.
 
 use super::command_once;
+pub use crate::common::failure::REPLY_DROPPED;
 use crate::{
     operation::{Command, TypedCommand},
     value::Key,
@@ -16,9 +17,6 @@ const PREFIX: &[u8] = b"\xffp";
 
 /// The message name in a [`cancel`] command.
 pub const CANCEL: &str = "@cancel";
-/// The error for the repetition of a handled message whose reply the entity has not kept.
-pub const REPLY_DROPPED: &str =
-    "REFUSED - the message was already handled, and its reply was too large to keep";
 
 #[must_use]
 pub fn id(producer: u64, sequence: u64) -> Bytes {

@@ -1,7 +1,7 @@
 //! Delivery reports: the outcome of one try of a stored message, for the log and for spans.
 
 use super::DeadLetter;
-use crate::frame::Frame;
+use crate::{common::failure::FailureText, frame::Frame};
 use bytes::Bytes;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ impl DeliveryReport {
     #[must_use]
     pub fn awaits_upgrade(&self) -> bool {
         self.outcome == DeliveryOutcome::Failed
-            && self.letter.reason.ends_with(super::TABLES_DISABLED)
+            && FailureText::read(&self.letter.reason) == FailureText::TablesDisabled
     }
 
     pub(crate) fn into_frame(self) -> Frame {

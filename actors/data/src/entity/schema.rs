@@ -1,10 +1,10 @@
 //! Schema framing: finds the schema behind an encoded value. The runtime writes and reads it.
 
-use crate::operation::{Command, TypedCommand};
+use crate::{
+    common::failure::FailureText,
+    operation::{Command, TypedCommand},
+};
 use bytes::Bytes;
-
-/// Ends the error for a reused idempotency key, up to release 0.4.0.
-const OLD_ID_CONFLICT: &str = "\": give each message its own id";
 
 /// Ends a value with a schema. Never occurs in UTF-8.
 const MAGIC: [u8; 2] = *b"S\xff";
@@ -46,7 +46,8 @@ pub(crate) fn strip(body: &Bytes) -> Bytes {
 #[must_use]
 pub fn fallback(command: &Command, error: &str) -> Option<Command> {
     let Command::Call(call) = command else { return None };
-    if !error.ends_with(OLD_ID_CONFLICT) || super::idempotency_id(command).is_none() {
+    let may_be_repetition = FailureText::read(error) == FailureText::IdReused { is_by_bytes: true };
+    if !may_be_repetition || super::idempotency_id(command).is_none() {
         return None;
     }
     let mut args = call.args()?;

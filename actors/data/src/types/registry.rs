@@ -7,7 +7,7 @@ use super::{
     tables::{LoadedRows, RowQuery, TableChanges},
 };
 use crate::{
-    common::args::Failure,
+    common::{args::Failure, failure},
     value::{Datum, WallMillis},
 };
 use bytes::Bytes;
@@ -171,7 +171,16 @@ impl HandlerRefusal {
         why: impl fmt::Display,
         cause: RefusalCause,
     ) -> HandlerRefusal {
-        HandlerRefusal { text: format!("REFUSED {type_name}/{name}: {why}").into(), cause }
+        let key = format!("{type_name}/{name}");
+        let text = match cause {
+            RefusalCause::Deliberate => failure::refusal(key, &why.to_string()),
+            RefusalCause::Upgrade => failure::at_entity(key, why),
+            RefusalCause::Failure
+            | RefusalCause::Permanent
+            | RefusalCause::UnknownName
+            | RefusalCause::Undecodable => failure::handler_failure(key, &why.to_string()),
+        };
+        HandlerRefusal { text: text.into(), cause }
     }
 }
 

@@ -11,6 +11,7 @@ use super::{
 };
 use crate::{
     commands::execution::{CommandResult, Execution, Stop},
+    common::failure,
     entity::{
         self, BACKOFF, BodyForm, DeadLetter, Decline, DeliveryKind, DeliveryOutcome,
         DeliveryReport, END_TIMER, HandlerRefusal, RefusalCause, SpanId, heads,
@@ -116,7 +117,7 @@ pub(super) fn backoff(
 }
 
 pub(super) fn shortened(reason: &str) -> String {
-    reason.chars().take(REASON_CHARS_MAX).collect()
+    failure::shortened(reason, REASON_CHARS_MAX)
 }
 
 /// Describes a try of a message that `key` has stored.

@@ -4,7 +4,7 @@ use super::{idempotency, tables, topics::last_position};
 use crate::entity::{pause, subscriptions, topics};
 use crate::{
     commands::execution::{Execution, Stop},
-    common::splitmix,
+    common::{failure::FailureText, splitmix},
     entity::{
         self, BACKOFF, BodyForm, DeliveryKind, Handled, HandlerRefusal, Handling, HandlingError,
         RefusalCause, SpanId, Waiter, jobs,
@@ -143,7 +143,7 @@ pub(super) fn handle(
         Err(HandlingError::Slow) => return Err(Stop::Standalone),
         Err(HandlingError::Refused(refusal)) => {
             if refusal.cause == RefusalCause::UnknownName {
-                message.figures.note_unreadable(handling.now, unknown_name(&refusal, name));
+                message.figures.note_unreadable(handling.now, unknown_name(&refusal));
             }
             return Ok(Err(refusal));
         }
@@ -172,10 +172,13 @@ pub(super) fn handle(
 
 /// The part of a type that a refusal names as lacking. `/status` needs no permission to read keys,
 /// so the entity's name and all that follows the first quoted name are left out.
-fn unknown_name(refusal: &HandlerRefusal, entity_name: &str) -> String {
+fn unknown_name(refusal: &HandlerRefusal) -> String {
     use crate::entity::schema::{LACKED_INTEGER, LACKED_OPTION};
-    let after_name = refusal.text.split_once('/').and_then(|it| it.1.strip_prefix(entity_name));
-    let mut parts = after_name.unwrap_or_default().split('`');
+    let why = match FailureText::read(&refusal.text) {
+        FailureText::HandlerFailure(why) => why,
+        _ => "",
+    };
+    let mut parts = why.split('`');
     let before = parts.next().unwrap_or_default();
     let lacked = [LACKED_OPTION, LACKED_INTEGER].into_iter().find(|it| before.contains(it));
     match (lacked, parts.next()) {

@@ -14,6 +14,7 @@ use super::{
 };
 use crate::{
     commands::execution::{Execution, Stop},
+    common::failure,
     entity::{Invocation, field_digest::FieldDigest, producer},
     frame::Frame,
     types::{
@@ -130,13 +131,9 @@ pub(super) fn earlier_reply(
                 return Ok(Some(reply));
             }
             // The text must not end as in release 0.4.0: see `schema::fallback`.
-            Err(format!(
-                "REFUSED {}: another message was already handled with the id \"{}\": each \
-                 message needs its own id",
-                Key::from(key),
-                Key::from(&id[..])
-            )
-            .into())
+            let id = Key::from(&id[..]);
+            let reason = format!("{}\"{id}\": each message needs its own id", failure::ID_REUSED);
+            Err(failure::at_entity(Key::from(key), reason).into())
         }
         None => Ok(None),
     }
@@ -208,11 +205,9 @@ fn insert(
             entity.spilled_until = entity.spilled_until.max(record.expires_at());
         }
     } else if entity.idempotency.len() >= UNSPILLED_MAX {
-        return Err(format!(
-            "REFUSED {}: it remembers {UNSPILLED_MAX} ids, and no more until all nodes are upgraded",
-            Key::from(key)
-        )
-        .into());
+        let reason =
+            format!("it remembers {UNSPILLED_MAX} ids, and no more until all nodes are upgraded");
+        return Err(failure::at_entity(Key::from(key), reason).into());
     } else {
         entity.idempotency.push_back(record);
     }
