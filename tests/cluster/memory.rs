@@ -36,6 +36,7 @@ fn every_part_follows_the_memory_limit() {
         ("record_cache", 4),
         ("proposer_cache", 2),
         ("idle_coordinators", 2),
+        ("timer_index", 4),
         ("change_feed", 1),
         ("peer_queue", 4),
         ("replies", 16),

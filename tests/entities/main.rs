@@ -25,6 +25,7 @@ use std::{
 };
 use support::{LocalNodes, runtime, until};
 
+mod backlogs;
 mod deliveries;
 mod deploys;
 mod edited_types;

@@ -34,7 +34,7 @@ use crate::{
     flow::SpanLog,
     messages::{DelegationRequest, FromNode, LocalGet},
     replica::{
-        timer_index::{DueEntry, TimerIndex},
+        timer_index::{DueChange, DueEntry, TimerIndex},
         watchers::WatchNotifier,
     },
     transaction::Transactions,
@@ -141,17 +141,25 @@ impl Outbox {
             if self.replicas.ring.refresh(&mut ring) {
                 changes = self.reranked(turns.borrow().queue.iter().chain(offers.iter()));
             }
-            for (key, entry) in self.due.take_changes(wall) {
-                let work = entry.map(|DueEntry { at, changed }| {
-                    let age = Duration::from_millis(wall.saturating_sub(at));
-                    let due = now.checked_sub(age).filter(|_| at > 0);
-                    DueWork {
-                        at,
-                        waits_since: due.map_or(changed, |due| due.max(changed)),
-                        rank: self.replicas.rank(&key),
-                        is_recovered: changed <= started.0 && at <= started.1,
+            for (key, change) in self.due.take_changes(wall) {
+                let work = match change {
+                    DueChange::Due(DueEntry { at, changed, is_suspect }) => {
+                        let age = Duration::from_millis(wall.saturating_sub(at));
+                        let due = now.checked_sub(age).filter(|_| at > 0);
+                        Some(DueWork {
+                            at,
+                            waits_since: due.map_or(changed, |due| due.max(changed)),
+                            rank: self.replicas.rank(&key),
+                            is_suspect: is_suspect || (changed <= started.0 && at <= started.1),
+                        })
                     }
-                });
+                    DueChange::Done => {
+                        self.metrics.awaited_messages.forget(&key);
+                        self.waits.borrow_mut().end(&key);
+                        None
+                    }
+                    DueChange::Evicted => None,
+                };
                 changes.push((key, work));
             }
             let is_large_batch = changes.len() > YIELD_AFTER;
@@ -159,14 +167,14 @@ impl Outbox {
                 if jobs::names(&key).is_some() {
                     offers.update(now, &key, work);
                 } else {
-                    if work.is_none() {
-                        self.metrics.awaited_messages.forget(&key);
-                        self.waits.borrow_mut().end(&key);
-                    }
                     turns.borrow_mut().update(&key, work);
                 }
             }
-            self.due.take_declined().iter().for_each(|job| offers.decline(now, wall, job));
+            for job in self.due.take_declined() {
+                if let Some(at) = offers.decline(now, wall, &job) {
+                    self.due.note_failure(&job, at, false);
+                }
+            }
             let stagger = self.replicas.stagger();
             for offer in offers.poll(now, stagger, &workers.borrow()) {
                 self.offer(&offer);
@@ -177,6 +185,11 @@ impl Outbox {
                     if let Some(progress) = outbox.process(&key, &mut turn, &turns).await {
                         let wall = outbox.clock.now().wall;
                         turns.borrow_mut().end(Instant::now(), wall, &key, turn, progress);
+                        if progress != DeliveryProgress::Made {
+                            // Every takeover is suspect anyway.
+                            let is_suspect = turn.is_suspect && outbox.replicas.is_first(&key);
+                            outbox.due.note_failure(&key, turn.at, is_suspect);
+                        }
                     }
                     outbox.due.wake();
                 });

@@ -32,6 +32,7 @@ use crate::{
         anti_entropy::{AntiEntropy, AntiEntropyDeps},
         change_feed::ChangeFeed,
         prune::prune_after_changes,
+        timer_index::refill_on_demand,
         watchers::WatchNotifier,
     },
     ring::{RingDeps, RingService},
@@ -42,7 +43,7 @@ use crate::{
     settings::Settings,
     transaction::{Initiator, LeaseManager, NodeLinks, Transactions},
 };
-use futures::future::{FutureExt, join};
+use futures::future::{FutureExt, join3};
 use simpledynamo_protocol::{
     clients::feed::FeedSubscribers,
     message::{RpcId, callers},
@@ -117,8 +118,10 @@ impl Node {
         let peer_bytes = self.state.settings.limits.peer_bytes;
         self.bridge.sender().links().meter(peer_bytes, &self.state.context.metrics.memory);
         let prune = prune_after_changes(self.context().ring, self.addresses.replica.clone());
+        let replica = self.addresses.replica.clone().recipient();
+        let refill = refill_on_demand(self.state.due.clone(), replica);
         // A further task could change the schedules of recorded simulation seeds.
-        tasks.spawn_local(join(prune, self.remote.clone().run()).map(drop));
+        tasks.spawn_local(join3(prune, self.remote.clone().run(), refill).map(drop));
         tasks.spawn_local(self.change_feed(inboxes.subscriptions).run());
         tasks.spawn_local(self.walker().run());
         tasks

@@ -16,7 +16,9 @@ use crate::{
     pages::PageCache,
     replica::{
         ChainTimes, Chains, LocalRecipients, PendingWalks, Queue, ReplicaHandle, ReplicaProtocol,
-        Shared, Writer, WriterDeps, change_feed::ChangeQueue, timer_index::TimerIndex,
+        Shared, Writer, WriterDeps,
+        change_feed::ChangeQueue,
+        timer_index::{BYTES_MIN, TimerIndex},
         watchers::WatchedKeys,
     },
     settings::{Replication, Settings},
@@ -118,6 +120,9 @@ impl NodeState {
         meters.add("record_cache", settings.limits.cache_bytes, &store, |it| it.cache().bytes());
         meters.add("page_cache", page_bytes, &pages, PageCache::bytes);
         let sweep_index = SharedSweepIndex::new(me, settings.limits.cache_bytes, meters);
+        // A simulation has a small cache, and so tests the refills.
+        let timer_bytes = settings.limits.cache_bytes.max(if has_threads { BYTES_MIN } else { 0 });
+        let due = TimerIndex::new(timer_bytes, clock.wall(), meters);
         let changes = ChangeQueue::new(settings.memory.change_feed(), meters);
         let peer_times = PeerTimes::default();
         let Settings { request_timeout, deadline, .. } = settings;
@@ -140,7 +145,7 @@ impl NodeState {
             full_disks: FullDisks::new(me, Arc::new(space), peers.clone()),
             pages,
             walks: PendingWalks::new(WalkSchedule::new(settings.paging, has_pages)),
-            due: TimerIndex::default(),
+            due,
             job_workers: watch::Sender::default(),
             suspected: watch::Sender::default(),
             sweep_index,

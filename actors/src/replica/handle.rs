@@ -302,6 +302,7 @@ pub(super) fn no_vote(me: NodeId, work: &Work, reason: Reason) -> Option<(NodeId
         | Work::Pages { .. }
         | Work::Inventory(_)
         | Work::Prune(..)
+        | Work::RefillTimers(_)
         | Work::Tick
         | Work::Resend(_)
         | Work::Forget { .. } => return None,

@@ -263,6 +263,16 @@ impl Handler<Prune> for Replica {
     }
 }
 
+impl Handler<timer_index::RefillTimers> for Replica {
+    type Result = ResponseFuture<Option<bool>>;
+
+    fn handle(&mut self, _: timer_index::RefillTimers, _: &mut Context<Self>) -> Self::Result {
+        let (done, has_more) = oneshot::channel();
+        self.enqueue_reliably(Work::RefillTimers(done));
+        Box::pin(async move { has_more.await.ok() })
+    }
+}
+
 impl Handler<Committed> for Replica {
     type Result = ();
 

@@ -45,6 +45,8 @@ pub enum Work {
     Inventory(oneshot::Sender<Inventory>),
     /// Remove some rows that the node must not keep, and tell whether there were any.
     Prune(Prune, oneshot::Sender<bool>),
+    /// Run a step of the timer index's refill, and tell whether another must follow.
+    RefillTimers(oneshot::Sender<bool>),
     /// Change the replica's role. `done` is notified once the change is durable.
     RoleChange { change: RoleChange, done: oneshot::Sender<()> },
     /// Change the stored pages. `done` is notified once the change is durable.
@@ -66,6 +68,7 @@ impl Work {
             | Work::Pages { .. }
             | Work::Inventory(_)
             | Work::Prune(..)
+            | Work::RefillTimers(_)
             | Work::Tick
             | Work::Resend(_)
             | Work::Forget { .. } => Cause::NONE,
@@ -108,6 +111,7 @@ impl Work {
             | Work::Pages { .. }
             | Work::Inventory(_)
             | Work::Prune(..)
+            | Work::RefillTimers(_)
             | Work::Tick
             | Work::Resend(_)
             | Work::Forget { .. } => 64,

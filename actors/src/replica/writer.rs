@@ -484,6 +484,11 @@ impl Writer {
         }
         let work = match work {
             Work::Prune(request, done) => return self.prune(request, done),
+            // Neither the store nor the index has the writes of this batch yet.
+            Work::RefillTimers(done) => {
+                let _ = done.send(self.due.refill(&*self.store)?);
+                return Ok(());
+            }
             // The second variant carries `AskRows`, `AskGrid` and `AskLists`.
             Work::Message {
                 from,
@@ -519,7 +524,7 @@ impl Writer {
                 protocol.install((key, record), is_transfer, rows, out);
             }
             Work::Inventory(done) => inventory = Some(done),
-            Work::Prune(..) => {}
+            Work::Prune(..) | Work::RefillTimers(_) => {}
             Work::RoleChange { change, done } => {
                 settled = Some(done);
                 protocol.change_role(now, change, out);

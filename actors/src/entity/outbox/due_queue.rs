@@ -21,8 +21,8 @@ pub(super) struct DueWork {
     pub(super) waits_since: Instant,
     /// This node's position among the key's unsuspected replicas, if it is one.
     pub(super) rank: Option<u32>,
-    /// Whether the work was due before this node's start.
-    pub(super) is_recovered: bool,
+    /// Whether the work was due before this node's start, or was suspect before an eviction.
+    pub(super) is_suspect: bool,
 }
 
 /// The end of a backoff, by both clocks.

@@ -96,15 +96,21 @@ impl JobOffers {
     }
 
     /// Notes that a worker could not lease a job. The jobs of a range without a quorum must not fill
-    /// the window.
-    pub(super) fn decline(&mut self, now: Instant, wall: WallMillis, key: &Key) {
-        let Some((name, _)) = jobs::names(key) else { return };
-        let Some(queue) = self.names.get_mut(name) else { return };
-        if queue.open.remove(key).is_some() {
-            let wall = wall.saturating_add(DECLINE_PENALTY);
-            queue.due.enqueue(key, Some(RetryTime { instant: now + DECLINE_PAUSE, wall }));
-            self.set_wakeup(name, Some(now));
-        }
+    /// the window. Returns the job's due time, if its offer was open.
+    pub(super) fn decline(
+        &mut self,
+        now: Instant,
+        wall: WallMillis,
+        key: &Key,
+    ) -> Option<WallMillis> {
+        let (name, _) = jobs::names(key)?;
+        let queue = self.names.get_mut(name)?;
+        queue.open.remove(key)?;
+        let wall = wall.saturating_add(DECLINE_PENALTY);
+        queue.due.enqueue(key, Some(RetryTime { instant: now + DECLINE_PAUSE, wall }));
+        let work = queue.due.get(key);
+        self.set_wakeup(name, Some(now));
+        work.map(|work| work.at)
     }
 
     /// Notes that the workers have changed.
@@ -242,7 +248,7 @@ mod tests {
     }
 
     fn add(offers: &mut JobOffers, now: Instant, name: &str, number: u64) {
-        let work = DueWork { at: number, waits_since: now, rank: Some(0), is_recovered: false };
+        let work = DueWork { at: number, waits_since: now, rank: Some(0), is_suspect: false };
         offers.update(now, &Key::from(format!("@job/{name}/{number}").as_str()), Some(work));
     }
 

@@ -60,7 +60,7 @@ pub(super) struct Role {
     /// The entity's replicas before this node.
     pub(super) predecessors: Vec<NodeId>,
     /// Whether the next message may have stopped the node's previous incarnation.
-    pub(super) is_recovered: bool,
+    pub(super) is_suspect: bool,
 }
 
 struct Subscriber {
@@ -170,7 +170,7 @@ impl Schedule {
         let Some(state) = self.topics.get_mut(topic) else { return };
         if state.last == Some(subscriber.cursor.position) {
             subscriber.backlog = None;
-            subscriber.role.is_recovered = false;
+            subscriber.role.is_suspect = false;
         } else if state.last.is_some() && subscriber.backlog.is_none() {
             let rank = rank(&subscriber.role.predecessors, &self.suspected);
             let next_try = now + subscriber.cursor.backoff() + self.stagger * rank;
@@ -290,7 +290,7 @@ impl Schedule {
             topic,
             entity,
             cursor: subscriber.cursor,
-            is_takeover: !subscriber.role.predecessors.is_empty() || subscriber.role.is_recovered,
+            is_takeover: !subscriber.role.predecessors.is_empty() || subscriber.role.is_suspect,
             last: state.last,
         })
     }
@@ -331,7 +331,7 @@ mod tests {
 
     fn subscribe(schedule: &mut Schedule, now: Instant, entity: usize, rank: u32) {
         let entity = Key::from(entity.to_string().as_str());
-        let role = Role { predecessors: (0..rank).map(NodeId).collect(), is_recovered: false };
+        let role = Role { predecessors: (0..rank).map(NodeId).collect(), is_suspect: false };
         schedule.update(now, &entity, &role, &[(topic(), Cursor::default())]);
     }
 

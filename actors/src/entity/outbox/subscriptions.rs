@@ -56,11 +56,11 @@ impl Outbox {
         }
     }
 
-    fn update_schedule(&self, schedule: &mut Schedule, is_recovered: bool) {
+    fn update_schedule(&self, schedule: &mut Schedule, is_suspect: bool) {
         let changes = self.due.subscriptions().take_changes();
         self.update_delays(schedule);
         for (entity, subscriptions) in changes {
-            let role = Role { predecessors: self.replicas.predecessors(&entity), is_recovered };
+            let role = Role { predecessors: self.replicas.predecessors(&entity), is_suspect };
             schedule.update(Instant::now(), &entity, &role, &subscriptions);
         }
     }

@@ -90,7 +90,7 @@ impl Turns {
         let last = self.paused.get(&key).map(|paused| paused.last);
         let turn = Turn {
             at: work.at,
-            is_suspect: work.is_recovered || self.suspect.contains(&key),
+            is_suspect: work.is_suspect || self.suspect.contains(&key),
             previous: last,
         };
         Some((key, turn))
@@ -177,7 +177,7 @@ mod tests {
     const STAGGER: Duration = Duration::from_millis(250);
 
     fn add(turns: &mut Turns, name: &str, at: WallMillis, rank: u32, now: Instant) {
-        let work = DueWork { at, waits_since: now, rank: Some(rank), is_recovered: false };
+        let work = DueWork { at, waits_since: now, rank: Some(rank), is_suspect: false };
         turns.update(&Key::from(name), Some(work));
     }
 

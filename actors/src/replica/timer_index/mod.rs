@@ -1,32 +1,54 @@
 //! Timer index: this node's entities with pending timers, outgoing messages or jobs, ordered by due
 //! time.
 //!
-//! The writer thread updates the index with each commit, so the outbox never scans the store. The
-//! outbox reads only the changes among the due entities, so a backlog costs nothing while it waits.
+//! The writer thread updates the index with each commit. The outbox reads only the changes among
+//! the due entities, so a backlog costs nothing while it waits.
+//!
+//! The index has a memory budget. Beyond it, only the earliest entries of each kind (an entity type
+//! or a job name) stay in memory, and a scan of the store refills them before they run out.
+
+mod counts;
+mod due_times;
+mod kind;
+#[cfg(all(test, feature = "harness"))]
+mod model_tests;
+mod refill;
+
+pub(crate) use refill::{RefillTimers, refill_on_demand};
 
 use super::subscription_index::SubscriptionIndex;
-use crate::storage::{ListedRow, Store, StoreError};
+use crate::{
+    common::memory::MemoryMeters,
+    storage::{ListedRow, Store, StoreError},
+};
+use due_times::DueTimes;
+use kind::{Kind, LastProgress};
 use parking_lot::Mutex;
 use simpledynamo_data::{
     entity::{self, SpanId, jobs},
-    value::{Datum, database::Database},
+    value::Datum,
 };
 use simpledynamo_protocol::{record::Key, time::WallMillis};
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::{sync::Notify, time::Instant};
 
+/// A smaller index would need a scan of the store for every few thousand timers.
+pub(crate) const BYTES_MIN: usize = 4 << 20;
 /// The most names under which waiting jobs are counted.
 const NAMES_MAX: usize = 64;
+/// A handler may compute job names, so the further ones are counted under this one.
+const OTHER_JOBS: &str = "@job";
 /// The most changes that the outbox takes before it lets other tasks run.
 const CHANGES_MAX: usize = 1_024;
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct TimerIndex(Arc<TimerTable>);
 
 #[derive(Debug, Default)]
 struct TimerTable {
     entities: Mutex<DueTimes>,
     changed: Notify,
+    refill_needed: Notify,
     subscriptions: SubscriptionIndex,
     /// The jobs whose offers workers have returned.
     declined: Mutex<Vec<Key>>,
@@ -34,83 +56,33 @@ struct TimerTable {
     unread: Mutex<Vec<Key>>,
 }
 
-/// An entity's next outgoing message, and when that message or the due time last changed.
-type LastProgress = (Option<SpanId>, Instant);
-type ByDueTime = BTreeMap<(WallMillis, Key), LastProgress>;
-
 /// An entity or job that is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DueEntry {
     pub(crate) at: WallMillis,
     /// The time of the last progress.
     pub(crate) changed: Instant,
+    /// Whether a suspect turn may have failed, which the outbox forgets at an eviction.
+    pub(crate) is_suspect: bool,
 }
 
-#[derive(Debug, Default)]
-struct DueTimes {
-    /// The entries before this time are in `due`, and the others in `future`.
-    horizon: WallMillis,
-    future: ByDueTime,
-    /// By [`kind_of`]. No kind is empty.
-    due: BTreeMap<String, ByDueTime>,
-    /// The changes of `due` that the outbox has not taken. `None` until it takes the first.
-    changes: Option<BTreeMap<Key, Option<DueEntry>>>,
-}
-
-/// An entity's type, or `@job/NAME`.
-fn kind_of(key: &Key) -> &str {
-    let Some((type_name, _)) = entity::names(Database::of(key).1) else { return "" };
-    let job = jobs::names(key).and_then(|(name, _)| key.get(..type_name.len() + 1 + name.len()));
-    job.and_then(|prefix| str::from_utf8(prefix).ok()).unwrap_or(type_name)
-}
-
-impl DueTimes {
-    fn insert(&mut self, at: WallMillis, key: &Key, progress: LastProgress) {
-        if at >= self.horizon {
-            self.future.insert((at, key.clone()), progress);
-            return;
-        }
-        self.due.entry(kind_of(key).to_owned()).or_default().insert((at, key.clone()), progress);
-        if let Some(changes) = &mut self.changes {
-            changes.insert(key.clone(), Some(DueEntry { at, changed: progress.1 }));
-        }
-    }
-
-    fn remove(&mut self, at: WallMillis, key: &Key) -> Option<LastProgress> {
-        if at >= self.horizon {
-            return self.future.remove(&(at, key.clone()));
-        }
-        let kind = kind_of(key);
-        let entries = self.due.get_mut(kind)?;
-        let progress = entries.remove(&(at, key.clone()))?;
-        if entries.is_empty() {
-            self.due.remove(kind);
-        }
-        if let Some(changes) = &mut self.changes {
-            changes.insert(key.clone(), None);
-        }
-        Some(progress)
-    }
-
-    fn advance(&mut self, now: WallMillis) {
-        let horizon = now.saturating_add(1);
-        if horizon < self.horizon {
-            // The wall clock was set back.
-            let later = self.due.values().flat_map(|it| it.range((horizon, Key::from(""))..));
-            for (at, key) in Vec::from_iter(later.map(|(entry, _)| entry.clone())) {
-                let progress = self.remove(at, &key);
-                self.future.extend(progress.map(|progress| ((at, key), progress)));
-            }
-        }
-        self.horizon = horizon;
-        while let Some(first) = self.future.first_entry().filter(|it| it.key().0 < horizon) {
-            let ((at, key), progress) = first.remove_entry();
-            self.insert(at, &key, progress);
-        }
-    }
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DueChange {
+    Due(DueEntry),
+    /// The entry is no longer due.
+    Done,
+    /// The entry is still due, and returns with a refill.
+    Evicted,
 }
 
 impl TimerIndex {
+    pub(crate) fn new(bytes_max: usize, now: WallMillis, meters: &MemoryMeters) -> TimerIndex {
+        let entities = Mutex::new(DueTimes::new(bytes_max, now));
+        let table = Arc::new(TimerTable { entities, ..TimerTable::default() });
+        meters.add("timer_index", bytes_max, &table, |it| it.entities.lock().bytes() as u64);
+        TimerIndex(table)
+    }
+
     /// Replaces an entity's due time. `stored` is its new contents, if they are at hand.
     pub(crate) fn change(
         &self,
@@ -129,9 +101,11 @@ impl TimerIndex {
         let before = old.and_then(|old| entities.remove(old, key));
         if let Some(at) = new {
             // Other writes must not count, or no replica would take over a busy entity's outbox.
-            let unchanged =
-                before.filter(|it| old == Some(at) && it.0 == next && next != Some(SpanId::NONE));
-            entities.insert(at, key, unchanged.unwrap_or((next, Instant::now())));
+            let unchanged = before
+                .filter(|it| old == Some(at) && it.next == next && next != Some(SpanId::NONE));
+            let changed = unchanged.map_or_else(Instant::now, |it| it.changed);
+            let is_suspect = before.is_some_and(|it| it.is_suspect);
+            entities.insert(at, key, LastProgress { next, changed, is_suspect });
         }
         self.0.changed.notify_one();
     }
@@ -146,6 +120,7 @@ impl TimerIndex {
 
     /// Reads the subscriptions after the startup scan, which shows no values.
     pub(super) fn load_subscriptions(&self, store: &dyn Store) -> Result<(), StoreError> {
+        self.0.entities.lock().end_scan();
         let unread = std::mem::take(&mut *self.0.unread.lock());
         for key in &unread {
             let record = store.get(key)?;
@@ -160,20 +135,24 @@ impl TimerIndex {
 
     /// Takes some of the entities that have become due, have changed, or are no longer due. If more
     /// are left, [`TimerIndex::changed`] returns at once.
-    pub(crate) fn take_changes(&self, now: WallMillis) -> Vec<(Key, Option<DueEntry>)> {
+    pub(crate) fn take_changes(&self, now: WallMillis) -> Vec<(Key, DueChange)> {
         let mut entities = self.0.entities.lock();
         entities.advance(now);
-        let DueTimes { due, changes, .. } = &mut *entities;
-        let changes = changes.get_or_insert_with(|| {
-            let all = due.values().flatten();
-            all.map(|((at, key), &(_, changed))| (key.clone(), Some(DueEntry { at: *at, changed })))
-                .collect()
-        });
+        if entities.needs_refill() {
+            self.0.refill_needed.notify_one();
+        }
+        let changes = entities.changes();
         let taken = Vec::from_iter(std::iter::from_fn(|| changes.pop_first()).take(CHANGES_MAX));
         if !changes.is_empty() {
             self.wake();
         }
         taken
+    }
+
+    /// Notes that an entry that was due `at` has had a turn or an offer without progress.
+    pub(crate) fn note_failure(&self, key: &Key, at: WallMillis, is_suspect: bool) {
+        self.0.entities.lock().note_failure(at, key, is_suspect);
+        self.wake();
     }
 
     /// Beyond a limit, the offer just expires.
@@ -191,7 +170,7 @@ impl TimerIndex {
 
     /// The first due time after the last call of [`TimerIndex::take_changes`].
     pub(crate) fn next(&self) -> Option<WallMillis> {
-        self.0.entities.lock().future.first_key_value().map(|((at, _), _)| *at)
+        self.0.entities.lock().next()
     }
 
     /// For each entity type, the number of entities with a message or timer that is due at `now`.
@@ -199,8 +178,8 @@ impl TimerIndex {
     #[must_use]
     pub fn waiting(&self, now: WallMillis) -> BTreeMap<String, u64> {
         let mut counts = BTreeMap::new();
-        self.for_each_kind(now, |kind, entries| {
-            *counts.entry(kind.to_owned()).or_default() += entries.len() as u64;
+        self.for_each_kind(now, |name, kind| {
+            *counts.entry(name.to_owned()).or_default() += kind.due_count();
         });
         counts
     }
@@ -208,26 +187,28 @@ impl TimerIndex {
     /// For each `@job/NAME`, the milliseconds for which its oldest job has been due.
     pub(crate) fn oldest_jobs(&self, now: WallMillis) -> BTreeMap<String, u64> {
         let mut ages = BTreeMap::new();
-        self.for_each_kind(now, |kind, entries| {
-            // A job that a stop has interrupted has the due time 0, which says nothing about its age.
-            let oldest = entries.range((1, Key::from(""))..).next().map_or(now, |((at, _), _)| *at);
-            if entries.keys().next().is_some_and(|(_, key)| jobs::is_job(key)) {
-                let age: &mut u64 = ages.entry(kind.to_owned()).or_default();
+        self.for_each_kind(now, |name, kind| {
+            if name == OTHER_JOBS || jobs::is_job(name.as_bytes()) {
+                // A job that a stop has interrupted has the due time 0, which says nothing about
+                // its age.
+                let oldest = kind.first_from(1).unwrap_or(now);
+                let age: &mut u64 = ages.entry(name.to_owned()).or_default();
                 *age = now.saturating_sub(oldest).max(*age);
             }
         });
         ages
     }
 
-    /// A handler may compute job names, so the later ones all have the kind `@job`.
-    fn for_each_kind(&self, now: WallMillis, mut visit: impl FnMut(&str, &ByDueTime)) {
+    /// Visits the kinds with due entries.
+    fn for_each_kind(&self, now: WallMillis, mut visit: impl FnMut(&str, &Kind)) {
         let mut entities = self.0.entities.lock();
         entities.advance(now);
         let mut names = 0;
-        for (kind, entries) in entities.due.iter().filter(|(kind, _)| !kind.is_empty()) {
-            let is_job = jobs::is_job(kind.as_bytes());
+        let is_shown = |(name, kind): &(&str, &Kind)| !name.is_empty() && kind.due_count() > 0;
+        for (name, kind) in entities.kinds().filter(is_shown) {
+            let is_job = jobs::is_job(name.as_bytes());
             names += usize::from(is_job);
-            visit(if is_job && names > NAMES_MAX { "@job" } else { kind }, entries);
+            visit(if is_job && names > NAMES_MAX { OTHER_JOBS } else { name }, kind);
         }
     }
 
@@ -253,12 +234,13 @@ mod tests {
 
     fn changes(index: &TimerIndex, now: WallMillis) -> Vec<String> {
         let taken = index.take_changes(now).into_iter();
-        taken.map(|(key, entry)| format!("{key} {:?}", entry.map(|it| it.at))).collect()
+        let at = |change| if let DueChange::Due(entry) = change { Some(entry.at) } else { None };
+        taken.map(|(key, change)| format!("{key} {:?}", at(change))).collect()
     }
 
     #[test]
     fn a_due_entity_is_reported_once_until_it_changes() {
-        let index = TimerIndex::default();
+        let index = TimerIndex::new(BYTES_MIN, 0, &MemoryMeters::default());
         let [job, entity] = ["@job/mail/1", "cart/a"].map(Key::from);
         index.change(&job, None, Some(10), None);
         index.change(&entity, None, Some(20), None);
@@ -287,7 +269,7 @@ mod tests {
                 Record { stamp: Default::default(), datum, dedup: Default::default(), pages: None };
             store.commit(&[Write::Put(Key::from(key), record)], Durability::Sync).unwrap();
         }
-        let index = TimerIndex::default();
+        let index = TimerIndex::new(BYTES_MIN, 0, &MemoryMeters::default());
         let mut visit = |listed: ListedRow| {
             index.add_listed(&listed);
             ControlFlow::Continue(())

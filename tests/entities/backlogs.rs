@@ -1,0 +1,72 @@
+//! More timers and jobs than the timer index holds, through restarts and a ring change.
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use simpledynamo::{
+    Cx, Handle, JobCx, entity,
+    harness::{Failure, Faults, Simulation, ms, sleep},
+};
+use std::{collections::BTreeSet, convert::Infallible, sync::Arc};
+
+/// A simulated node stores three fifths of them, and has space for about 450 timers and jobs.
+const ALARMS: u64 = 1_200;
+
+#[derive(Default, Serialize, Deserialize)]
+struct Alarm {
+    rings: u64,
+}
+#[derive(Serialize, Deserialize)]
+struct Set(u64);
+#[derive(Serialize, Deserialize)]
+struct Wake(u64);
+
+impl Handle<Set> for Alarm {
+    type Reply = ();
+    fn handle(&mut self, Set(number): Set, cx: &mut Cx<Self>) {
+        cx.after(ms(10_000 + number * 5), Wake(number));
+    }
+}
+
+impl Handle<Wake> for Alarm {
+    type Reply = ();
+    fn handle(&mut self, Wake(number): Wake, cx: &mut Cx<Self>) {
+        self.rings += 1;
+        assert_eq!(self.rings, 1);
+        cx.job("call", number);
+    }
+}
+
+entity!(Alarm as "alarm": Set, Wake);
+
+#[test]
+#[ignore = "long tier"]
+fn every_timer_fires_once_and_every_job_runs() -> Result<(), Failure> {
+    let called = Arc::new(Mutex::new(BTreeSet::new()));
+    let noted = called.clone();
+    let call = move |number: u64, _: JobCx| {
+        noted.lock().insert(number);
+        async {
+            sleep(ms(200)).await;
+            Ok::<_, Infallible>(())
+        }
+    };
+    let simulation = Simulation::new().with::<Alarm>().job("call", call).concurrency("call", 2);
+    let mut t = simulation.start(1)?;
+    let ring = t.ring(5554);
+    let set = async |number: u64| ring.get::<Alarm>(number.to_string()).ask(Set(number)).await;
+    t.block_on(futures::future::try_join_all((0..ALARMS).map(set)))?.unwrap();
+    t.crash(5556);
+    t.advance(ms(2_000))?;
+    t.restart(5556).keep_disk();
+    t.advance(ms(11_000))?;
+    t.remove(5558)?;
+    t.until_ring_rests()?;
+    t.crash(5560);
+    t.restart(5560).keep_disk();
+    let began = t.elapsed();
+    while called.lock().len() < ALARMS as usize {
+        assert!(t.elapsed() < began + ms(120_000), "{} jobs have run", called.lock().len());
+        t.advance(ms(1_000))?;
+    }
+    t.finish().map(drop)
+}
