@@ -23,7 +23,6 @@ pub(super) const MIN_BYTES: usize = 16 * 1024;
 /// The size at which a chunk is sealed. A backlog is freed chunk by chunk as it is sent, so
 /// growing it never copies more than one chunk.
 const CHUNK_BYTES: usize = 64 * 1024;
-const SHARED_BYTES: usize = 1024 * 1024;
 
 /// The capacity that an empty output keeps.
 const IDLE_BYTES: usize = 4 * 1024;
@@ -100,7 +99,7 @@ impl Output {
     /// Appends a reply, and returns its size. A large string is shared, not copied.
     fn encode(&mut self, frame: &Frame, protocol: Protocol) -> usize {
         if let Frame::Bulk(value) = frame
-            && value.len() > SHARED_BYTES
+            && value.len() > CHUNK_BYTES
         {
             let header = format!("${}\r\n", value.len());
             self.open.extend_from_slice(header.as_bytes());
