@@ -167,6 +167,7 @@ async fn start_node(
     settings.limits.clients = fit_clients(settings.limits.clients)?;
     if settings.memory.is_reduced() {
         platform::disable_huge_pages();
+        platform::allocator::map_large_blocks();
     }
     let dir = node_dir(data_dir, id);
     let pid_file = claim(id, &dir)?;

@@ -6,6 +6,7 @@
 //! Files are synced only by `File::sync_all` and `File::sync_data`, which are `F_FULLFSYNC` on
 //! macOS. There, `fsync` and `O_DSYNC` would leave the data in the drive's cache.
 
+pub mod allocator;
 #[cfg_attr(all(target_os = "linux", not(feature = "portable")), path = "linux.rs")]
 #[cfg_attr(any(not(target_os = "linux"), feature = "portable"), path = "portable.rs")]
 mod os;
