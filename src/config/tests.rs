@@ -163,6 +163,16 @@ fn only_defaults_follow_the_memory_limit() {
 }
 
 #[test]
+fn edited_queue_limits_are_reported_unless_they_follow_the_memory_limit() {
+    for (mib, is_reported) in [(256, false), (1_024, true)] {
+        let memory = Some(MemoryLimit { limit: mib << 20, free: 0 });
+        let environment = Environment { memory, ..Environment::default() };
+        let cluster = Cluster::parse(Path::new(""), SHIPPED, &environment).unwrap();
+        assert_eq!(cluster.start_settings().contains_key("peer_bytes"), is_reported, "{mib} MiB");
+    }
+}
+
+#[test]
 fn name_is_a_sentinel_master_name() {
     let named = |name: &str| parse(&format!("name = \"{name}\"\n{SHIPPED}"));
     assert_eq!(named("shop-1.eu_west").unwrap().name, "shop-1.eu_west");

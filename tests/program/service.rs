@@ -278,7 +278,17 @@ pub(crate) fn a_program_without_descriptors_leaves_its_node_running() {
     assert_eq!(site.0.get("1", "/health"), "ok\n");
     let tables = || fs::read_dir(site.path("data/1/store/keyspaces/1/tables")).unwrap().count();
     until("a flush", || tables() > 1);
-    assert!(site.0.is_running("1") && !site.0.log("1").contains("ERROR"));
+    // A node's first message of a type has a dry run, in a new process.
+    for key in 0..30 {
+        assert_eq!(client.ask(&format!("DYNAMO CALL till/{key} Add 1")), "1");
+    }
+    let handled = r#"dynamo_entity_messages_total{entity="till",message="Add",outcome="handled"}"#;
+    assert!(site.0.metric("1", handled) > 0);
+    let log = site.0.log("1");
+    assert!(
+        site.0.is_running("1") && !log.contains("ERROR") && !log.contains("no dry run"),
+        "{log}"
+    );
 }
 
 pub(crate) fn the_operator_sees_jobs_lags_and_restarts() {
