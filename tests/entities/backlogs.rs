@@ -4,8 +4,9 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use simpledynamo::{
     Cx, Handle, JobCx, entity,
-    harness::{Failure, Faults, Simulation, ms, sleep},
+    harness::{Config, Failure, Faults, Scenario, Simulation, ms, sleep},
 };
+use simpledynamo_protocol::{record::Key, ring::NodeId};
 use std::{collections::BTreeSet, convert::Infallible, sync::Arc};
 
 /// A simulated node stores three fifths of them, and has space for about 450 timers and jobs.
@@ -69,4 +70,35 @@ fn every_timer_fires_once_and_every_job_runs() -> Result<(), Failure> {
         t.advance(ms(1_000))?;
     }
     t.finish().map(drop)
+}
+
+#[test]
+fn the_timers_of_a_stalled_move_starve_no_others() -> Result<(), Failure> {
+    let config = Config { nodes: vec![1, 2], replicas: 1, slot_bits: 2, ..Config::new(1) };
+    let call = async |_: u64, _: JobCx| Ok::<_, Infallible>(());
+    let mut t = Simulation::new().with::<Alarm>().job("call", call).start_cluster(config)?;
+    let key = |name: &u64| Key::from(format!("alarm/{name}").as_str());
+    let first_map = (*t).ring();
+    let is_at = |node, name: &u64| first_map.replicas_of_key(&key(name)) == [NodeId(node)];
+    let own = (0..).find(|name| is_at(1, name)).unwrap();
+    let other = (0..).find(|name| is_at(2, name)).unwrap();
+    let shares_range = |name: &u64| key(name).prefix() >> 59 == key(&other).prefix() >> 59;
+    let moving = Vec::from_iter((0..).filter(shares_range).take(600));
+    let ring = t.ring(1);
+    let set = async |name: &u64, delay| ring.get::<Alarm>(name.to_string()).ask(Set(delay)).await;
+    t.block_on(futures::future::try_join_all(moving.iter().map(|name| set(name, 0))))?.unwrap();
+    t.block_on(set(&own, 1_000))?.unwrap();
+
+    t.remove(2)?;
+    t.until_map(|map| !map.locate(&key(&other)).joint().is_empty())?;
+    t.crash(2);
+    let due_at = |t: &Scenario, name| t.stored_key(1, &key(name)).unwrap().datum.due_at();
+    let before = due_at(&t, &own);
+    assert!(before.is_some());
+    t.advance(ms(30_000))?;
+    let map = (*t).ring();
+    assert!(moving.iter().all(|name| map.replicas_of_key(&key(name)) == [NodeId(2)]));
+    assert!(due_at(&t, &other).is_some_and(|at| Some(at) < before));
+    assert_ne!(due_at(&t, &own), before, "the timer has not fired");
+    Ok(())
 }

@@ -135,11 +135,16 @@ impl Outbox {
         let mut offers = JobOffers::default();
         let mut workers = self.workers.clone();
         let mut ring = self.replicas.ring.get();
+        let mut next_release = started.0;
         loop {
             let (now, wall) = (Instant::now(), self.clock.now().wall);
             let mut changes = Vec::new();
             if self.replicas.ring.refresh(&mut ring) {
                 changes = self.reranked(turns.borrow().queue.iter().chain(offers.iter()));
+            }
+            if now >= next_release {
+                next_release = now + PAUSE_MAX;
+                self.release_unranked(turns.borrow().queue.iter().chain(offers.iter()));
             }
             for (key, change) in self.due.take_changes(wall) {
                 let work = match change {
@@ -207,6 +212,14 @@ impl Outbox {
                 () = self.due.changed() => {}
                 () = sleep_until(next) => {}
             }
+        }
+    }
+
+    /// The work of a range that is moving to this node has no turns here. If the move stalls, it
+    /// must not fill the timer index.
+    fn release_unranked<'a>(&self, all: impl Iterator<Item = (&'a Key, DueWork)>) {
+        for (key, work) in all.filter(|(_, work)| work.rank.is_none()) {
+            self.due.note_failure(key, work.at, false);
         }
     }
 

@@ -149,10 +149,13 @@ impl TimerIndex {
         taken
     }
 
-    /// Notes that an entry that was due `at` has had a turn or an offer without progress.
+    /// Notes that this node has made no progress with an entry that was due `at`.
     pub(crate) fn note_failure(&self, key: &Key, at: WallMillis, is_suspect: bool) {
-        self.0.entities.lock().note_failure(at, key, is_suspect);
-        self.wake();
+        let mut entities = self.0.entities.lock();
+        entities.note_failure(at, key, is_suspect);
+        if entities.changes().contains_key(key) {
+            self.wake();
+        }
     }
 
     /// Beyond a limit, the offer just expires.
