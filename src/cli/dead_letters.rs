@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     client::supervision::{DeadLetterRow, HashCursor, SupervisionClient},
-    common::plural::plural,
+    common::{plural::plural, printable::printable_json},
     config::Cluster,
     flow::entities::short_reason,
 };
@@ -19,6 +19,8 @@ use std::time::Duration;
 const REPLY_GRACE: Duration = Duration::from_secs(5);
 /// The most dead letters whose failure is reported one by one.
 const REPORTED_MAX: u64 = 20;
+/// The length at which `--json` cuts a payload.
+const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
 
 #[derive(Args, Debug)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -139,7 +141,8 @@ async fn list(client: &mut SupervisionClient, json: bool) -> Result<(), Failure>
     };
     let (mut cursor, mut count) = (HashCursor::Start, 0_u64);
     while let Some(fields) = client.page(DEAD_LETTERS, &mut cursor).await? {
-        let mut letters: Vec<_> = fields.into_iter().map(DeadLetterRow::new).collect();
+        let mut letters: Vec<_> =
+            fields.into_iter().map(|it| DeadLetterRow::new(it, PAYLOAD_BYTES_MAX)).collect();
         letters.sort_by_key(|letter| letter.at);
         let mut lines = Vec::new();
         for letter in letters {
@@ -148,7 +151,7 @@ async fn list(client: &mut SupervisionClient, json: bool) -> Result<(), Failure>
                 lines.push(format!(
                     "{}{}",
                     if count == 1 { '[' } else { ',' },
-                    serde_json::json!(letter)
+                    printable_json(&serde_json::json!(letter).to_string())
                 ));
                 continue;
             }
@@ -156,8 +159,18 @@ async fn list(client: &mut SupervisionClient, json: bool) -> Result<(), Failure>
                 let titles = line(["ID", "AT (UTC)", "MESSAGE", "FROM", "TO", "TRIES", "REASON"]);
                 lines.push(format!("{BOLD}{titles}{PLAIN}"));
             }
-            let DeadLetterRow { id, at, kind, from, to, message, tries, reason, retryable } =
-                letter;
+            let DeadLetterRow {
+                id,
+                at,
+                kind,
+                from,
+                to,
+                message,
+                tries,
+                reason,
+                retryable,
+                payload,
+            } = letter;
             let reason =
                 short_reason(&reason, &to) + if retryable { "" } else { " (cannot be retried)" };
             // A job's key only repeats its name and its sender.
@@ -165,6 +178,7 @@ async fn list(client: &mut SupervisionClient, json: bool) -> Result<(), Failure>
             let [id, message, from, to] =
                 [id, format!("{kind} {message}"), from, to].map(|it| shown(&it));
             lines.push(line([&id, &date(at), &message, &from, &to, &tries.to_string(), &reason]));
+            lines.extend(payload.map(|payload| format!("  payload: {}", shown(&payload.text))));
         }
         if !lines.is_empty() {
             out::line(lines.join("\n"))?;

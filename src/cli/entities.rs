@@ -1,10 +1,11 @@
 //! `entities`: lists the entity types of the running nodes, releases message types from quarantine,
-//! and resumes the entities of an unfinished restore.
+//! and resumes the entities of an unfinished restore. `entities show` is in `entity_report`.
 
 use super::{
     ClusterPaths, Failure, backlogs,
     dead_letters::connect,
     entity_faults::{self, shown},
+    entity_report,
     out::{self, BOLD, PLAIN},
     status::{self, PolledNode, WRONG_PASSWORD},
 };
@@ -29,6 +30,8 @@ pub(super) struct EntitiesArguments {
 
 #[derive(Debug, Subcommand)]
 enum EntitiesAction {
+    /// Show one entity's state, tables and pending work, with tries and last errors.
+    Show(entity_report::ShowArguments),
     /// End the quarantine of a message type, after its handler was fixed.
     Release {
         /// The entity type and the message, as `dynamo entities` lists them.
@@ -45,6 +48,9 @@ pub(super) async fn run(
     arguments: &EntitiesArguments,
 ) -> Result<(), Failure> {
     match &arguments.action {
+        Some(EntitiesAction::Show(shown)) => {
+            return entity_report::run(cluster, paths, shown).await;
+        }
         Some(EntitiesAction::Release { message }) => return release(cluster, message).await,
         Some(EntitiesAction::Resume) => return resume(cluster).await,
         None => {}

@@ -15,6 +15,7 @@ mod convert;
 mod dead_letters;
 mod entities;
 mod entity_faults;
+mod entity_report;
 mod file_edits;
 mod flow;
 mod foreign;
@@ -214,7 +215,7 @@ enum Command {
     Del(keys::DelArguments),
     /// Send a message to an entity and print the reply as JSON.
     Call(keys::CallArguments),
-    /// List entity types with their nodes, rates, waiting messages and quarantine.
+    /// List entity types with their nodes, rates, waiting messages and quarantine, or show one entity.
     Entities(entities::EntitiesArguments),
     /// List, retry or drop the messages, timers and jobs that have failed too often.
     DeadLetters(dead_letters::DeadLettersArguments),

@@ -94,7 +94,7 @@ impl Access {
         }
     }
 
-    fn needs(self) -> &'static str {
+    pub(super) fn needs(self) -> &'static str {
         match self {
             Access::Readiness | Access::OwnKeys => "a user",
             Access::Statistics => "permission to run INFO (+info)",

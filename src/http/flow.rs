@@ -5,7 +5,8 @@
 //! microseconds since the Unix epoch. `after` skips records up to that sequence number, but only if
 //! the parameter `life` equals the node's current incarnation.
 //!
-//! `/flow/spans`: the spans in memory that ended at `since` or later, in the same form.
+//! `/flow/spans`: the spans in memory that ended at `since` or later, in the same form. With
+//! `failed`, a list of span ids with commas, it has only the last failed try of each.
 
 use super::HttpState;
 use axum::{
@@ -14,7 +15,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use serde::Deserialize;
-use simpledynamo_actors::flow::{Filter, Span, request_id};
+use simpledynamo_actors::flow::{Filter, Span, request_id, span_id};
 use tokio::task::spawn_blocking;
 
 /// The limit on trace records per response. This many are about 5 MB, and take the node's thread
@@ -64,13 +65,22 @@ pub(super) async fn records(
 #[serde(default, deny_unknown_fields)]
 pub(super) struct SpanQuery {
     since: u64,
+    failed: Option<String>,
 }
 
 pub(super) async fn spans(
     State(state): State<HttpState>,
-    Query(SpanQuery { since }): Query<SpanQuery>,
+    Query(SpanQuery { since, failed }): Query<SpanQuery>,
 ) -> Response {
-    let lines = move || state.node.spans.ended_since(since).iter().map(Span::to_line).collect();
+    let ids = failed.map(|ids| ids.split(',').map(|id| span_id(id).ok_or(())).collect());
+    let Ok(ids) = ids.transpose() else {
+        return (StatusCode::BAD_REQUEST, "a span id has 16 hex digits\n").into_response();
+    };
+    let lines = move || {
+        let log = &state.node.spans;
+        let spans = ids.map_or_else(|| log.ended_since(since), |ids| log.last_failures(&ids));
+        spans.iter().filter(|span| span.ended() >= since).map(Span::to_line).collect()
+    };
     let lines: Result<String, _> = spawn_blocking(lines).await;
     let kind = [(header::CONTENT_TYPE, "application/x-ndjson")];
     lines.map_or_else(|_| super::unavailable(), |lines| (kind, lines).into_response())

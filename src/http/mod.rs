@@ -20,6 +20,7 @@ mod auth;
 mod backlogs;
 pub(crate) mod client;
 mod entities;
+pub(crate) mod entity_report;
 mod exposition;
 mod flow;
 mod listener;
@@ -43,6 +44,7 @@ pub use remote_actors::{RemoteActorRow, SingletonEventRow};
 pub use status::{LinkRow, MemberRow, StatusPage};
 pub use verdict::QuorumRules;
 pub(crate) use verdict::{ClusterVerdict, Health, StatusAnswer};
+pub(crate) use view::hex;
 
 use crate::{config::Node, resp::InternalClient, tls::TlsPort, users::Users};
 use actix::{MailboxError, Recipient};

@@ -17,7 +17,7 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 const IMAGE: &str = "image/svg+xml";
 
 /// Path, content type and contents.
-pub(super) const FILES: [(&str, &str, &str); 16] = [
+pub(super) const FILES: [(&str, &str, &str); 17] = [
     ("/", HTML, include_str!("site/index.html")),
     ("/site/page.css", CSS, include_str!("site/page.css")),
     ("/site/icon.svg", IMAGE, include_str!("site/icon.svg")),
@@ -27,6 +27,7 @@ pub(super) const FILES: [(&str, &str, &str); 16] = [
     ("/site/nodes.js", SCRIPT, include_str!("site/nodes.js")),
     ("/site/actors.js", SCRIPT, include_str!("site/actors.js")),
     ("/site/entities.js", SCRIPT, include_str!("site/entities.js")),
+    ("/site/entity.js", SCRIPT, include_str!("site/entity.js")),
     ("/site/keys.js", SCRIPT, include_str!("site/keys.js")),
     ("/site/browser.js", SCRIPT, include_str!("site/browser.js")),
     ("/site/find.js", SCRIPT, include_str!("site/find.js")),

@@ -212,5 +212,5 @@ fn dead_letters_are_named_listed_retried_and_dropped() {
     until(&cluster, "call shop/c Total", &["1"]);
     assert_eq!(cluster.run("call shop/a Total").unwrap(), "0\n");
     assert_eq!(parsed(&cluster, "dead-letters --json"), json!([]));
-    assert!(!cluster.run("status").unwrap().contains("dead letter"));
+    cluster.until("status", |text| !text.contains("dead letter"));
 }

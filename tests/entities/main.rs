@@ -42,6 +42,7 @@ mod multicast;
 mod references;
 mod remote_actors;
 mod remote_supervision;
+mod reports;
 mod restores;
 mod ring_changes;
 #[path = "../seeds/mod.rs"]

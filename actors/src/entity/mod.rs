@@ -49,6 +49,8 @@ mod invoke;
 #[doc(hidden)]
 pub mod message_types;
 pub(crate) mod outbox;
+#[doc(hidden)]
+pub mod payload;
 mod published;
 #[doc(hidden)]
 pub mod supervision;

@@ -5,6 +5,7 @@
 use super::{Client, Reply};
 use crate::{Node, Secret};
 use serde::{Deserialize, Serialize};
+use simpledynamo_actors::entity::payload::Payload;
 use simpledynamo_data::entity::{DEAD_LETTERS, DeadLetter, QUARANTINE, jobs, names};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,6 +23,8 @@ const SUMMARY_TIME: Duration = Duration::from_millis(500);
 const SUMMARY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The most dead letters, groups and quarantined message types in a summary.
 const LISTED_MAX: usize = 50;
+/// The length at which a summary cuts a payload.
+const PAYLOAD_BYTES_MAX: usize = 1_024;
 /// The most entities that a group names.
 const NAMED_MAX: usize = 3;
 
@@ -38,18 +41,23 @@ pub struct DeadLetterRow {
     pub tries: u64,
     pub reason: String,
     pub retryable: bool,
+    /// `None` if the message was not kept.
+    pub payload: Option<Payload>,
 }
 
 impl DeadLetterRow {
-    pub fn new((id, packed): HashField) -> DeadLetterRow {
+    pub fn new((id, packed): HashField, payload_bytes_max: usize) -> DeadLetterRow {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let id = text(&id);
         let Some(letter) = DeadLetter::read(packed.into()) else {
             let reason = "this version cannot read the dead letter".to_owned();
             return DeadLetterRow { id, kind: "unknown", reason, ..DeadLetterRow::default() };
         };
+        let shown =
+            |body: &[u8]| Payload::of_message(letter.kind, &letter.to, body, payload_bytes_max);
         DeadLetterRow {
             id,
+            payload: letter.payload().map(|body| shown(body)),
             at: letter.at,
             kind: letter.kind.name(),
             from: text(&letter.from),
@@ -113,8 +121,8 @@ impl EntityFaults {
     pub async fn read(nodes: &[Node], passwords: &[Secret]) -> io::Result<EntityFaults> {
         let read = async {
             let mut client = SupervisionClient::connect(nodes, passwords, SUMMARY_TIMEOUT).await?;
-            let (dead_letter_count, letters) =
-                client.sample(DEAD_LETTERS, DeadLetterRow::new).await?;
+            let row = |field| DeadLetterRow::new(field, PAYLOAD_BYTES_MAX);
+            let (dead_letter_count, letters) = client.sample(DEAD_LETTERS, row).await?;
             let (quarantine_count, mut quarantine) =
                 client.sample(QUARANTINE, quarantine_row).await?;
             quarantine.sort_by(|a, b| a.message.cmp(&b.message));

@@ -17,6 +17,21 @@ pub fn printable_lines(text: &str) -> Cow<'_, str> {
     escaped(text, |c| needs_escape(c) && !matches!(c, '\n' | '\t'))
 }
 
+/// Escapes the control characters that JSON allows in a string. The JSON keeps its meaning.
+#[must_use]
+pub fn printable_json(json: &str) -> String {
+    let mut shown = String::with_capacity(json.len());
+    for c in json.chars() {
+        if c >= ' ' && needs_escape(c) {
+            // Writing to a string does not fail.
+            let _ = write!(shown, "\\u{:04x}", u32::from(c));
+        } else {
+            shown.push(c);
+        }
+    }
+    shown
+}
+
 fn escaped(text: &str, is_escaped: impl Fn(char) -> bool) -> Cow<'_, str> {
     if !text.contains(&is_escaped) {
         return Cow::Borrowed(text);
@@ -93,6 +108,13 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn escaped_json_has_the_same_value(text in "[\u{0}-\u{ff}\u{2028}-\u{202e}]*") {
+            let json = printable_json(&serde_json::to_string(&text).unwrap());
+            prop_assert!(!json.contains(needs_escape));
+            prop_assert_eq!(serde_json::from_str::<String>(&json).unwrap(), text);
+        }
+
         #[test]
         fn output_has_no_control_characters(value in any::<Vec<u8>>()) {
             prop_assert!(!quoted(&value).contains(needs_escape));

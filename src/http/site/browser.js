@@ -1,6 +1,7 @@
 // @ts-check
 // The key browser: a page of keys beside a page of the selected key's value.
 
+import { pendingWork } from "./entity.js";
 import { find } from "./find.js";
 import { bytesOf, el, hexOf, say, shown, typed } from "./text.js";
 import { positionName, typeName, valuePage } from "./value.js";
@@ -110,7 +111,7 @@ export function keyBrowser(root, showReplicas) {
     const position = positionName(page.type);
     jump.hidden = !position || (page.next === null && cursors.length === 0);
     say(jump.querySelector("label"), `Go to ${position}`);
-    return valuePage(page);
+    return [...valuePage(page), ...(page.type === "entity" && cursors.length === 0 ? [pendingWork(value.query)] : [])];
   });
 
   /**

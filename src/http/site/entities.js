@@ -2,16 +2,16 @@
 // Entity types, their backlogs, the quarantine and the dead letters. Without entities, the section stays hidden and fetches nothing.
 
 import { find } from "./find.js";
-import { el, number, say, shown } from "./text.js";
+import { el, json, number, say, shown } from "./text.js";
 
 /** @import { EntitiesView, NodeView } from "./views.d.ts" */
 
 const REFRESH_MILLIS = 2000;
 
 /** @param {string} value */
-const text = (value) => shown(new TextEncoder().encode(value));
+export const text = (value) => shown(new TextEncoder().encode(value));
 /** @param {string} value */
-const reason = (value) => text(value.replaceAll("\n", " "));
+export const reason = (value) => text(value.replaceAll("\n", " "));
 /** @param {string} value */
 export const code = (value) => el("code", { class: "bytes" }, text(value));
 /** @param {number} millis */
@@ -65,7 +65,8 @@ function show(root, { types, missing, faults, jobs, subscribers, warnings: backl
   const count = faults?.dead_letter_count ?? 0;
   say(part("dead-letter-count"), `Dead letters: ${number(count)}${letters.length < count ? `, of which ${letters.length} are shown` : ""}.`);
   fill(part("dead-letters"), letters.map((letter) => [
-    code(letter.id), time(letter.at), text(`${letter.kind} ${letter.message}`), code(letter.from), code(letter.to), String(letter.tries), reason(letter.reason)]));
+    code(letter.id), time(letter.at), text(`${letter.kind} ${letter.message}`), code(letter.from), code(letter.to),
+    letter.payload ? el("code", { class: "bytes" }, json(letter.payload.text)) : "not kept", String(letter.tries), reason(letter.reason)]));
 }
 
 /**

@@ -95,6 +95,9 @@ export function shown(bytes) {
   }
 }
 
+/** JSON with its invisible characters escaped. JSON has its own escapes, which `shown` would double. */
+export const json = (text) => text.replace(/[^\n\P{C}]/gu, (odd) => shown(new TextEncoder().encode(odd)));
+
 /** A node's state in words, its mark (never colour alone), and its class. */
 export function standing(state) {
   const known = {

@@ -1,7 +1,7 @@
 // @ts-check
 // One page of a key's value, for each type. Keys and values become text nodes only.
 
-import { bytesOf, el, number, shown, size, span } from "./text.js";
+import { bytesOf, el, json, number, shown, size, span } from "./text.js";
 
 /** @import { ClippedBytes, ElementRow, TextPart, ValuePage } from "./views.d.ts" */
 
@@ -65,8 +65,7 @@ function textPart({ type, length }, text) {
   const notes = [];
   if (type === "entity") notes.push(text.is_json ? "The state as JSON." : "The state as it is stored: this node cannot decode it, or the entity has ended.");
   if (length !== null && bytes.length < length) notes.push(`${number(bytes.length)} bytes from offset ${number(text.offset)}.`);
-  // JSON has its own escapes, which `shown` would double.
-  const words = text.is_json ? new TextDecoder().decode(bytes).replace(/[^\n\P{C}]/gu, (odd) => shown(new TextEncoder().encode(odd))) : shown(bytes);
+  const words = text.is_json ? json(new TextDecoder().decode(bytes)) : shown(bytes);
   return [el("pre", { tabindex: "0", "aria-label": "Value" }, words), el("p", { class: "hint" }, notes.join(" "))];
 }
 

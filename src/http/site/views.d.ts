@@ -36,6 +36,30 @@ export interface ValuePage {
   next: string | null;
 }
 
+export interface Payload {
+  text: string;
+  is_json: boolean;
+  bytes: number;
+}
+
+export interface Tries {
+  tries: number;
+  last_error: string | null;
+}
+
+export interface Listed<Item> {
+  count: number;
+  items: Item[];
+}
+
+export interface EntityReport {
+  paused: boolean;
+  timers: Listed<Tries & { name: string | null; message: string; payload: Payload; due: number; period_millis: number | null }>;
+  outgoing: Listed<Tries & { kind: string; to: string; message: string; payload: Payload; due: number | null }>;
+  subscriptions: Listed<Tries & { topic: string; message: string; position: number }>;
+  warnings: string[];
+}
+
 export interface SingletonEvent {
   at: number;
   token: number;
@@ -60,7 +84,7 @@ export interface EntitiesView {
   warnings: string[];
   faults: {
     dead_letter_count: number;
-    dead_letters: { id: string; at: number; kind: string; from: string; to: string; message: string; tries: number; reason: string }[];
+    dead_letters: { id: string; at: number; kind: string; from: string; to: string; message: string; payload: Payload | null; tries: number; reason: string }[];
     quarantine_count: number;
     quarantine: { message: string; entity: string; reason: string; node: number; at: number }[];
     error: string | null;

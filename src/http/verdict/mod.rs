@@ -279,7 +279,7 @@ impl ClusterVerdict {
         };
         let next_step = match faults.first() {
             Some(fault) => Some(fault.remedy.clone()),
-            None => wording::precaution(rules, &totals),
+            None => wording::precaution(rules, &nodes, &totals, command),
         };
         let findings: Vec<_> = faults.iter().map(|fault| &*fault.text).chain([&*effect]).collect();
         let line = format!(

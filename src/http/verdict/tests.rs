@@ -1,7 +1,7 @@
 //! Tests of the verdict, on made-up status pages.
 
 use super::*;
-use crate::http::AdmissionReport;
+use crate::http::{AdmissionReport, EntityStatus};
 use serde_json::json;
 use std::collections::BTreeMap;
 
@@ -106,6 +106,17 @@ fn a_healthy_cluster_counts_each_key_once() {
     );
     let warned = Scene::quorum(&FIVE).with(5554, |page| page.certificate = Some("expires".into()));
     warned.says("healthy: ", "read the 1 warning below");
+}
+
+#[test]
+fn dead_letters_and_the_quarantine_are_a_next_step_of_a_healthy_cluster() {
+    let with = |dead_letters, quarantined| {
+        let entities = EntityStatus { dead_letters, quarantined, ..EntityStatus::default() };
+        Scene::quorum(&FIVE).with(5558, |page| page.entities = Some(entities))
+    };
+    with(2, 1).says("healthy: ", "retry or drop the 2 dead letters with `dynamo dead-letters`");
+    with(0, 1).says("healthy: ", "fix the 1 message type in quarantine, see `dynamo entities`");
+    with(0, 0).says("healthy: ", "nothing to do");
 }
 
 #[test]

@@ -130,9 +130,23 @@ pub(super) fn risk(failure: &str, risks: &[(NodeId, Outage)], totals: &ClusterTo
 }
 
 /// The next step for a cluster without faults, if there is one.
-pub(super) fn precaution(rules: &QuorumRules, totals: &ClusterTotals) -> Option<String> {
+pub(super) fn precaution(
+    rules: &QuorumRules,
+    nodes: &[Witness<'_>],
+    totals: &ClusterTotals,
+    command: &dyn Fn(&str) -> String,
+) -> Option<String> {
     if totals.warnings > 0 {
         return Some(format!("read the {} below", plural(totals.warnings, "warning")));
+    }
+    let reports = || nodes.iter().filter_map(|node| node.page?.entities.as_ref());
+    if let Some(count @ 1..) = reports().map(|it| it.dead_letters).max() {
+        let letters = plural(count, "dead letter");
+        return Some(format!("retry or drop the {letters} with `{}`", command("dead-letters")));
+    }
+    if let Some(count @ 1..) = reports().map(|it| it.quarantined).max() {
+        let types = plural(count, "message type");
+        return Some(format!("fix the {types} in quarantine, see `{}`", command("entities")));
     }
     (rules.ring.replicas() == 1).then(|| "keep backups, because each key has one copy".to_owned())
 }

@@ -16,7 +16,7 @@
 
 mod browser;
 mod entities;
-mod hex;
+pub(crate) mod hex;
 mod history;
 mod keys;
 mod requests;
@@ -39,6 +39,7 @@ pub(super) fn user_routes() -> Router<HttpState> {
         .route("/view/user", get(user::rights))
         .route("/view/keys", get(browser::keys))
         .route("/view/value", get(browser::value))
+        .route("/view/entity", get(browser::entity))
 }
 
 /// The routes that show statistics, but no keys.

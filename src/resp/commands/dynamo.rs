@@ -123,6 +123,11 @@ const SUBCOMMANDS: &[Spec] = &[
         "1.0.0",
         "Returns an entity's tables, or rows of one.",
     ),
+    spec::query("dynamo|inspect", 3, entities::inspect).flags(&["readonly"]).about(
+        GROUP,
+        "1.0.0",
+        "Returns an entity's state, timers and outgoing messages.",
+    ),
     spec::query("dynamo|publish", 5, entities::topic).flags(&["write"]).about(
         GROUP,
         "1.0.0",
@@ -178,6 +183,7 @@ fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
             "ATOMIC <key> <message> <body> [<key> ...] [<id>]: sends all messages or none, for programs",
             "EXISTS <key>, DELETE <key>: tests for an entity; deletes its state, rows and timers",
             "ROWS <key> [<table> <position> <count>]: lists an entity's tables, or returns up to 100 encoded rows or 1 MiB of one",
+            "INSPECT <key>: an entity's encoded state, timers and outgoing messages, for dynamo entities show",
             "PUBLISH <key> <retention> <json>, MESSAGES <key> <position>: writes and reads a topic, for programs",
             "RETRY <id>: returns a dead letter to its sender for further tries",
             "RESUME <key> [LOCAL]: ends the pause of a restored entity or job; LOCAL runs at this node, for a key with an older coordinator",

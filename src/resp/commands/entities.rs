@@ -1,6 +1,6 @@
 //! The subcommands of `DYNAMO` that address entities and dead letters.
 
-use super::{Action, Call, Failure, args};
+use super::{Action, Call, Failure, Frame, args, dynamo::task};
 use simpledynamo_data::entity::topics;
 use simpledynamo_data::{
     entity::{self, DEAD_LETTERS, InvocationKind},
@@ -8,6 +8,7 @@ use simpledynamo_data::{
     value::Key,
 };
 use simpledynamo_protocol::{execution::Body, message::DataFormat};
+use std::rc::Rc;
 
 /// Returns the action that sends `command` to the entity `name`, with a new span id.
 fn send(call: &Call<'_>, name: &[u8], command: Command) -> Result<Action, Failure> {
@@ -85,6 +86,26 @@ pub(super) fn rows(call: &mut Call<'_>) -> Result<Action, Failure> {
         _ => return Err(call.wrong_arguments()),
     };
     call.single(name, command)
+}
+
+/// Replies with an entity's stored header, or with nil. The read needs no command at the key's
+/// coordinator, which may therefore have an older release.
+pub(super) fn inspect(call: &mut Call<'_>) -> Result<Action, Failure> {
+    let [_, _, name] = call.args else { return Err(call.wrong_arguments()) };
+    let key = call.key(name)?;
+    let shared = Rc::clone(call.shared);
+    Ok(task(async move {
+        let mut reads =
+            shared.transactions.read(vec![key.clone()], false).await.map_err(|it| it.text)?;
+        let datum = reads.remove(&key).and_then(|(datum, _)| datum);
+        match datum.filter(|it| it.value().is_some() && !it.expired(shared.clock.wall())) {
+            None => Ok(Frame::Nil),
+            Some(datum) => {
+                let header = datum.entity_header().ok_or("WRONGTYPE the key holds no entity")?;
+                Ok(Frame::Bulk(header.clone()))
+            }
+        }
+    }))
 }
 
 pub(super) fn retry(call: &mut Call<'_>) -> Result<Action, Failure> {

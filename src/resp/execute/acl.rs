@@ -64,7 +64,9 @@ pub(crate) fn touched(spec: &'static Spec, args: &[Bytes]) -> CommandAccess {
         "dynamo|snapshot" => touched.reads_any = Some(WildcardRead::Command),
         "dynamo|local" if key.is_empty() => touched.reads_any = Some(WildcardRead::Command),
         "dynamo|local" | "dynamo|look" | "dynamo|messages" | "dynamo|watch" | "dynamo|root"
-        | "dynamo|pages" | "dynamo|rows" => touched.keys = keys(key, KeyAccess::READ),
+        | "dynamo|pages" | "dynamo|rows" | "dynamo|inspect" => {
+            touched.keys = keys(key, KeyAccess::READ)
+        }
         "dynamo|atomic" => {
             let messages = args.get(2..).unwrap_or_default().as_chunks::<3>().0.iter();
             touched.keys = messages.map(|[key, ..]| (key.clone(), KeyAccess::READ_WRITE)).collect();

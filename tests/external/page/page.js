@@ -452,7 +452,7 @@ async function moves(browser) {
 /** A dead letter in its stored encoding, with numbers below 128 and short texts. */
 function deadLetter(to, reason) {
   const text = (value) => [Buffer.byteLength(value), ...Buffer.from(value)];
-  return Buffer.from([2, ...text("order/7"), ...text(to), ...text("Reserve"), ...text(""), ...text(reason), 4, 1, 2, 0, 0, 1, ...text("")]);
+  return Buffer.from([2, ...text("order/7"), ...text(to), ...text("Reserve"), ...text(""), ...text(reason), 4, 1, 2, 0, 0, 1, ...text(HOSTILE)]);
 }
 
 async function entities(browser) {
@@ -467,6 +467,7 @@ async function entities(browser) {
     await page.waitForFunction(() => document.querySelectorAll("#dead-letters tbody tr, #quarantine tbody tr").length === 2, { timeout: 10_000 });
     const [letter, quarantine] = [await texts("#dead-letters td"), await texts("#quarantine td")];
     assert(letter.includes("send Reserve") && letter.includes(`stock/${HOSTILE}`) && letter.includes(`${HOSTILE}\\x1b[2J`), letter.join());
+    assert(letter.some((cell) => cell.startsWith('b"<')), `no payload in ${letter.join()}`);
     assert(quarantine.includes("stock/cup") && quarantine.includes(HOSTILE), quarantine.join());
     assert((await texts("#entities img")).length === 0, "markup was interpreted");
   });
@@ -474,13 +475,39 @@ async function entities(browser) {
   await page.evaluate(() => {
     const real = window.fetch;
     const types = { stock: { messages: ["Count", "Reserve"], nodes: [5554, 5556], handled_per_second: 1234, refused_per_second: 0.5, waiting: 7 } };
-    window.fetch = async (path) => (path === "/view/entities" ? Response.json({ ...(await (await real(path)).json()), types, missing: { 5558: ["stock"] } }) : real(path));
+    window.fetch = async (path, options) => (path === "/view/entities" ? Response.json({ ...(await (await real(path)).json()), types, missing: { 5558: ["stock"] } }) : real(path, options));
   });
   await check("types, rates, waiting messages and missing types are listed", async () => {
     await page.waitForSelector("#entity-types tbody tr", { timeout: 10_000 });
     const cells = (await texts("#entity-types td")).join("|");
     assert(cells === "Count, Reserve|5554 5556|1,234|0.5|7", cells);
     assert((await texts("#entity-warnings li"))[0].includes("5558 lacks"), "no warning");
+  });
+  // So do the responses about one entity.
+  await page.evaluate((hostile) => {
+    const real = window.fetch;
+    const payload = { text: `${JSON.stringify(hostile)}\u202e`, is_json: false, bytes: 50 };
+    const failed = { message: hostile, payload, tries: 2, last_error: hostile };
+    const responses = {
+      "/view/value": { type: "entity", ttl_millis: -1, length: 2, text: { offset: 0, hex: "7b7d", is_json: true }, rows: [], next: null },
+      "/view/entity": {
+        paused: false,
+        timers: { count: 70, items: [{ ...failed, name: hostile, due: 0, period_millis: 5000 }] },
+        outgoing: { count: 1, items: [{ ...failed, kind: "ask", to: hostile, due: null }] },
+        subscriptions: { count: 0, items: [] },
+        warnings: [hostile],
+      },
+    };
+    window.fetch = async (path, options) => (path.split("?")[0] in responses ? Response.json(responses[path.split("?")[0]]) : real(path, options));
+  }, HOSTILE);
+  await check("an entity's pending work is listed with tries and errors, as text", async () => {
+    await browse(page, "order/7", "#open-key");
+    await page.waitForSelector("#pending-work td", { timeout: 10_000 });
+    const cells = await texts("#pending-work td");
+    const timer = [HOSTILE, HOSTILE, `${JSON.stringify(HOSTILE)}\\xe2\\x80\\xae`, "1970-01-01 00:00:00, every 5 s", "2", HOSTILE];
+    assert(cells.slice(0, 6).join("|") === timer.join("|"), cells.join("|"));
+    assert((await texts("#pending-work caption"))[0] === "Timers: 70, of which 1 are shown", "no count");
+    assert((await texts("#pending-work img")).length === 0, "markup was interpreted");
   });
   await shot(page, "entities");
   await page.setViewport({ width: 400, height: 900 });

@@ -13,7 +13,8 @@ use simpledynamo_data::{
 };
 use simpledynamo_protocol::record::dedup::OpId;
 use std::{
-    collections::VecDeque,
+    cmp::Reverse,
+    collections::{BTreeSet, VecDeque},
     fmt::{self, Write},
     sync::{
         Arc,
@@ -219,6 +220,19 @@ impl SpanLog {
     #[must_use]
     pub fn recent(&self) -> Vec<Span> {
         self.ended_since(0)
+    }
+
+    /// The newest failed try in memory of each of these messages.
+    #[must_use]
+    pub fn last_failures(&self, ids: &BTreeSet<SpanId>) -> Vec<Span> {
+        let memory = self.0.memory.lock();
+        let slots = memory.kept.slots.iter();
+        let mut failed = Vec::from_iter(
+            slots.filter(|(_, span)| span.outcome == SpanOutcome::Failed && ids.contains(&span.id)),
+        );
+        failed.sort_by_key(|(seq, span)| (span.id, Reverse(*seq)));
+        failed.dedup_by_key(|(_, span)| span.id);
+        failed.into_iter().map(|(_, span)| span.clone()).collect()
     }
 
     /// The spans in memory that ended at `wall` or later, oldest first.

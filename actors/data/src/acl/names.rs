@@ -68,8 +68,8 @@ const CONTAINERS: &[(&str, &str)] = &[
 ];
 
 /// The subcommands of `DYNAMO` that release 0.6.0 does not know in a rule.
-const NEWER_DYNAMO: &str = "atomic catalog delete delgroup dump exists load messages multi pages publish resume retry root \
-     rows snapshot";
+const NEWER_DYNAMO: &str = "atomic catalog delete delgroup dump exists inspect load messages multi pages publish resume \
+     retry root rows snapshot";
 
 static ALL: LazyLock<BTreeSet<&str>> = LazyLock::new(|| {
     let containers = CONTAINERS.iter().map(|(name, _)| *name);

@@ -17,6 +17,9 @@ pub const DEAD_LETTERS: &str = "@entities/dead-letters";
 /// The start of the error for a dead letter that can only be dropped.
 pub const NOT_RETRYABLE: &str = "ERR this dead letter cannot be retried";
 
+/// The `period` of a dead letter without a `body`, whose `timer` has the payload.
+const HAS_PAYLOAD: u64 = u64::MAX;
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeadLetter {
     pub kind: DeliveryKind,
@@ -36,7 +39,8 @@ pub struct DeadLetter {
     pub at: WallMillis,
     pub span: SpanId,
     pub parent: SpanId,
-    /// The name of a timer, or of the message that answers an ask. Otherwise empty.
+    /// The name of a timer, or of the message that answers an ask. Otherwise empty. See also
+    /// [`DeadLetter::forbid_retry`].
     pub timer: Bytes,
     /// The period of a repeating timer in milliseconds, or 0.
     pub period: u64,
@@ -47,6 +51,30 @@ impl DeadLetter {
     #[must_use]
     pub fn id(&self) -> String {
         self.span.to_string()
+    }
+
+    /// Removes the `body`, because every release retries a dead letter that has one. The payload
+    /// moves into fields that only a retry uses.
+    pub(crate) fn forbid_retry(&mut self) {
+        if let Some(body) = self.body.take() {
+            self.timer = body;
+            self.period = HAS_PAYLOAD;
+        }
+    }
+
+    /// The message's body, for display. `None` if it was too large to keep.
+    #[must_use]
+    pub fn payload(&self) -> Option<&Bytes> {
+        self.body.as_ref().or((self.period == HAS_PAYLOAD).then_some(&self.timer))
+    }
+
+    pub(crate) fn without_payload(self) -> DeadLetter {
+        match self.body {
+            None if self.period == HAS_PAYLOAD => {
+                DeadLetter { timer: Bytes::new(), period: 0, ..self }
+            }
+            _ => DeadLetter { body: None, ..self },
+        }
     }
 
     #[must_use]

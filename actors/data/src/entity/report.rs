@@ -30,7 +30,7 @@ impl DeliveryReport {
     }
 
     pub(crate) fn into_frame(self) -> Frame {
-        let letter = DeadLetter { body: None, ..self.letter }.pack();
+        let letter = self.letter.without_payload().pack();
         Frame::Array(vec![Frame::Int(self.outcome as i64), Frame::Bulk(letter)])
     }
 

@@ -22,7 +22,7 @@ use super::{
     tables::{self, Directory, IdempotencyTables, StoredTables},
     tree::TreeResult,
 };
-use crate::value::{Datum, EntityMarker, NEVER, WallMillis};
+use crate::value::{Datum, EntityMarker, NEVER, Value, WallMillis};
 use bytes::Bytes;
 use std::collections::{BTreeSet, VecDeque};
 
@@ -112,7 +112,13 @@ impl StoredEntity {
     /// Decodes the committed contents of a key, without their tables.
     #[must_use]
     pub fn without_tables(stored: &Datum) -> Option<StoredEntity> {
-        Some(StoredEntity::read_header(Unpacker::new(stored.entity_header()?))?.0)
+        StoredEntity::from_header(stored.entity_header()?)
+    }
+
+    /// Decodes a [`Datum::entity_header`].
+    #[must_use]
+    pub fn from_header(header: &Value) -> Option<StoredEntity> {
+        Some(StoredEntity::read_header(Unpacker::new(header))?.0)
     }
 
     /// An entity that does not exist.
@@ -342,10 +348,7 @@ impl StoredEntity {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        types::tree::Paging,
-        value::{Value, entity_due},
-    };
+    use crate::{types::tree::Paging, value::entity_due};
 
     fn bytes(entity: &StoredEntity) -> Value {
         let mut to = Packer::default();

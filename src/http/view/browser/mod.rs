@@ -5,9 +5,11 @@
 //!
 //! Keys and values are arbitrary bytes, so queries and JSON carry them as hex.
 
+mod entity;
 mod listing;
 mod value;
 
+pub(super) use entity::entity;
 pub(super) use listing::keys;
 pub(super) use value::value;
 

@@ -69,10 +69,10 @@ struct ValuePage {
 }
 
 #[derive(Serialize)]
-struct TableSummary {
-    name: String,
-    key_type: String,
-    rows: usize,
+pub(super) struct TableSummary {
+    pub(super) name: String,
+    pub(super) key_type: String,
+    pub(super) rows: usize,
 }
 
 #[derive(Serialize)]
@@ -194,17 +194,7 @@ async fn entity(
     cursor: Option<&str>,
     types: EntityTypes,
 ) -> Browsed<ValuePage> {
-    let summary = |table| {
-        let [name, key_type, rows] = triple(table)?;
-        let rows = integer(Some(rows)).and_then(|rows| usize::try_from(rows).ok()).unwrap_or(0);
-        Ok(TableSummary { name: text(&name)?, key_type: text(&key_type)?, rows })
-    };
-    let listed = match commands.call_if_allowed(&[b"DYNAMO", b"ROWS", key]).await {
-        // The key's coordinator has a release without tables.
-        Err(BrowseError(_, text)) if text == UNKNOWN_AT_COORDINATOR => None,
-        listed => listed?.map(array).transpose()?,
-    };
-    let tables = listed.into_iter().flatten().map(summary).collect::<Browsed<Vec<_>>>()?;
+    let tables = tables(commands, key).await?.unwrap_or_default();
     let page = match cursor.and_then(|cursor| cursor.split_once(':')) {
         Some((table, first)) => {
             table_rows(commands, key, table, offset(Some(first))?, &tables).await?
@@ -214,6 +204,38 @@ async fn entity(
     let following = tables.iter().find(|table| Some(&table.name) > page.table.as_ref());
     let next = page.next.or_else(|| following.map(|table| format!("{}:0", table.name)));
     Ok(ValuePage { tables, next, ..page })
+}
+
+/// Lists an entity's tables. `None` if the user may not.
+pub(super) async fn tables(
+    commands: &UserCommands,
+    key: &[u8],
+) -> Browsed<Option<Vec<TableSummary>>> {
+    let summary = |table| {
+        let [name, key_type, rows] = triple(table)?;
+        let rows = integer(Some(rows)).and_then(|rows| usize::try_from(rows).ok()).unwrap_or(0);
+        Ok(TableSummary { name: text(&name)?, key_type: text(&key_type)?, rows })
+    };
+    let listed = match commands.call_if_allowed(&[b"DYNAMO", b"ROWS", key]).await {
+        // The key's coordinator has a release without tables.
+        Err(BrowseError(_, text)) if text == UNKNOWN_AT_COORDINATOR => Some(Vec::new()),
+        listed => listed?.map(array).transpose()?,
+    };
+    listed.map(|tables| tables.into_iter().map(summary).collect()).transpose()
+}
+
+/// Reads up to `count` rows from a position, each as its key, its version and its value.
+pub(super) async fn rows(
+    commands: &UserCommands,
+    key: &[u8],
+    table: &str,
+    first: usize,
+    count: usize,
+) -> Browsed<Vec<[Frame; 3]>> {
+    let [position, count] = [first, count].map(|number| number.to_string());
+    let read =
+        [b"DYNAMO", &b"ROWS"[..], key, table.as_bytes(), position.as_bytes(), count.as_bytes()];
+    array(commands.call(&read).await?)?.into_iter().map(triple).collect()
 }
 
 fn triple(frame: Frame) -> Browsed<[Frame; 3]> {
@@ -227,11 +249,7 @@ async fn table_rows(
     first: usize,
     tables: &[TableSummary],
 ) -> Browsed<ValuePage> {
-    let [position, count] = [first, PAGE_ELEMENTS].map(|number| number.to_string());
-    let read =
-        [b"DYNAMO", &b"ROWS"[..], key, table.as_bytes(), position.as_bytes(), count.as_bytes()];
-    let row = |(index, row): (usize, Frame)| {
-        let [key, version, value] = triple(row)?;
+    let row = |(index, [key, version, value]): (usize, [Frame; 3])| {
         let json =
             to_json(bytes(&value)?, ELEMENT_BYTES_MAX).map(|json| Frame::bulk(json.as_bytes()));
         Ok(ElementRow {
@@ -241,8 +259,8 @@ async fn table_rows(
             ..ElementRow::default()
         })
     };
-    let rows: Vec<_> =
-        (first..).zip(array(commands.call(&read).await?)?).map(row).collect::<Browsed<_>>()?;
+    let rows = rows(commands, key, table, first, PAGE_ELEMENTS).await?;
+    let rows: Vec<_> = (first..).zip(rows).map(row).collect::<Browsed<_>>()?;
     // A reply with large rows has fewer than were asked for.
     let end = first + rows.len();
     let has_more = !rows.is_empty() && tables.iter().any(|it| it.name == table && it.rows > end);

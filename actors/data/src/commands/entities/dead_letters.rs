@@ -29,7 +29,7 @@ pub(super) fn bury(exec: &mut Execution, letter: &DeadLetter) -> Result<(), Stop
     let mut packed = letter.pack();
     if packed.len() + ELEMENT_OVERHEAD_BYTES > exec.value_bytes_max() {
         let reason = format!("{}; the message is too large to keep", letter.reason);
-        packed = DeadLetter { body: None, reason, ..letter.clone() }.pack();
+        packed = DeadLetter { reason, ..letter.clone() }.without_payload().pack();
     }
     let (id, packed) = (Bytes::from(letter.id()), Bytes::from_owner(packed));
     exec.within(Database::ZERO, |exec| {

@@ -340,7 +340,7 @@ fn after_refusal(
         is_answered = exceeded_limit(sender, max.saturating_sub(reserve)).is_none();
         if is_answered {
             // A retry would contradict the answer.
-            letter.body = None;
+            letter.forbid_retry();
         } else {
             sender.outbox.pop_back();
             if sender.is_compact
