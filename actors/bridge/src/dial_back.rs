@@ -16,7 +16,7 @@
 
 use super::{
     PeerIdentity,
-    handshake::{HandshakeError, identify, with_timeout},
+    handshake::{HANDSHAKE_TIME_MAX, HandshakeError, identify, with_timeout},
     hello::Credentials,
     net::Net,
     peer_addresses::PeerAddresses,
@@ -31,7 +31,7 @@ use tokio::{task::spawn_local, time::timeout};
 
 /// How long the listener waits for its dial-back to the connecting peer: half of that peer's
 /// handshake timeout, so that the log can name the dial-back as the slow step.
-const WAIT: Duration = Duration::from_millis(500);
+const WAIT: Duration = Duration::from_secs(HANDSHAKE_TIME_MAX.as_secs() / 2);
 
 /// The incarnations that have answered at the peers' addresses.
 pub(super) struct DialBack {
@@ -83,7 +83,7 @@ impl DialBack {
         let lookup = spawn_local(async move { dial_back.find(&net, dialer).await });
         let answerer = match timeout(WAIT, lookup).await {
             Ok(answerer) => answerer.unwrap_or_else(|error| Err(io::Error::other(error).into())),
-            Err(_) => Err(HandshakeError::TooSlow),
+            Err(_) => Err(io::Error::from(io::ErrorKind::TimedOut).into()),
         };
         match answerer {
             Ok(answerer) if answerer == peer => Ok(()),

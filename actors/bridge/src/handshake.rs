@@ -22,9 +22,9 @@ use simpledynamo_protocol::{
 use std::{fmt, future::Future, io, time::Duration};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// Timeout for connecting plus the handshake, on either side. It allows many round trips, and is
-/// short enough that queued messages do not go stale.
-pub const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(1);
+/// Timeout for connecting plus the handshake, on either side. It allows round trips of 1 s: TCP, TLS
+/// and the two exchanges take four, and the listener's dial-back takes three more.
+pub const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The connection number that marks a handshake after which no messages flow: a dial-back, or the
 /// announcement of a founding id.

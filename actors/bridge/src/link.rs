@@ -31,7 +31,7 @@ use super::{
 };
 use crate::flow::{Origin, Recorder, Trace};
 use bytes::BytesMut;
-use futures::future::poll_immediate;
+use futures::future::{FutureExt, poll_immediate};
 use parking_lot::Mutex;
 use simpledynamo_base::common::{
     log_limit::LogLimiter,
@@ -58,7 +58,7 @@ use std::{
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     sync::Notify,
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 pub const BACK_OFF_MIN: Duration = Duration::from_millis(20);
@@ -70,6 +70,9 @@ pub const BACK_OFF_MAX: Duration = Duration::from_millis(100);
 const STABLE_AFTER: Duration = Duration::from_millis(500);
 /// A connection whose write blocks this long is closed, because its data has gone stale.
 pub const STALL_TIME_MAX: Duration = Duration::from_secs(2);
+/// How long an attempt may continue after the peer has dialed this node. It may wait at an address
+/// or a proxy that the peer has left.
+const ATTEMPT_TIME_AFTER_PEER: Duration = Duration::from_secs(1);
 /// Connections that are logged before the rate limit applies: enough for a few restarts.
 pub(super) const CONNECTION_LOG_BURST: u32 = 4;
 /// How often the link's task yields before a write, so that more messages share the write. One
@@ -406,7 +409,7 @@ impl Link {
         loop {
             self.0.queue.lock().dial();
             let dialing = self.dial(&net, &credentials, &addresses, &*inbound);
-            let dialed = handshake::with_timeout(dialing).await;
+            let dialed = self.attempt(dialing).await;
             match dialed.and_then(|dialed| refuse_stale_peer(dialed, &*inbound)) {
                 Ok((stream, identity, version)) => {
                     dial_back.note(identity);
@@ -448,6 +451,25 @@ impl Link {
                     () = soon => {}
                 }
             }
+        }
+    }
+
+    /// Limits the time of a connection attempt.
+    async fn attempt<T>(
+        &self,
+        dialing: impl Future<Output = Result<T, HandshakeError>>,
+    ) -> Result<T, HandshakeError> {
+        // This attempt serves the earlier requests to redial.
+        self.0.redial.notified().now_or_never();
+        let outdated = async {
+            self.0.redial.notified().await;
+            self.redial();
+            sleep(ATTEMPT_TIME_AFTER_PEER).await;
+        };
+        tokio::select! {
+            biased;
+            dialed = handshake::with_timeout(dialing) => dialed,
+            () = outdated => Err(io::Error::from(io::ErrorKind::TimedOut).into()),
         }
     }
 

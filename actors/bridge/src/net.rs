@@ -20,6 +20,15 @@ use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
 };
 
+/// How long TCP may take to connect. It allows a round trip of 1 s, and is short because the kernel
+/// doubles its pauses between attempts, which would delay the end of a partition.
+const CONNECT_TIME_MAX: Duration = Duration::from_millis(1_500);
+
+/// Limits the time in which a transport connects, before TLS and the handshake.
+pub async fn connect_in_time<T>(connect: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    tokio::time::timeout(CONNECT_TIME_MAX, connect).await.map_err(|_| io::ErrorKind::TimedOut)?
+}
+
 /// How long sent bytes may stay unacknowledged before the connection is closed
 /// (`TCP_USER_TIMEOUT`). The kernel's default is 15 minutes, with up to two minutes between
 /// retransmissions. After a partition, a new connection recovers much sooner.
@@ -127,12 +136,15 @@ impl Net for Tcp {
     }
 
     async fn accept(&self, listener: &mut TcpListener) -> io::Result<(TcpStream, SocketAddr)> {
-        // Nagle's algorithm stays on: the accepting side sends only handshake packets.
-        accept(listener).await.map(|(stream, from)| (stream, canonical(from)))
+        let (stream, from) = accept(listener).await?;
+        // A handshake packet would otherwise wait a round trip behind the session tickets of TLS.
+        // This fails only for a broken connection, which the first read reports.
+        stream.set_nodelay(true).ok();
+        Ok((stream, canonical(from)))
     }
 
     async fn connect(&self, to: SocketAddr, _: Host) -> io::Result<TcpStream> {
-        let stream = socket_for(to)?.connect(to).await?;
+        let stream = connect_in_time(socket_for(to)?.connect(to)).await?;
         // The link already batches frames, so the kernel must not delay them.
         stream.set_nodelay(true)?;
         keep_alive(&stream)?;

@@ -1,7 +1,7 @@
 //! Simulated sockets: the bridge's [`Net`] trait on top of [`super::wire`].
 
 use super::wire::{DIALER, LISTENER, Wire};
-use crate::bridge::net::Net;
+use crate::bridge::net::{Net, connect_in_time};
 use bytes::Buf;
 use simpledynamo_base::settings::address::Host;
 use simpledynamo_protocol::ring::NodeId;
@@ -58,7 +58,7 @@ impl Net for SimNet {
         let dialed = self.wire.borrow_mut().dial(self.node, self.incarnation, to);
         let connection = dialed.ok_or(io::ErrorKind::HostUnreachable)?;
         let stream = SimStream { wire: self.wire.clone(), connection, side: DIALER };
-        poll_fn(|cx| {
+        connect_in_time(poll_fn(|cx| {
             let mut wire = self.wire.borrow_mut();
             let Some(end) = wire.end(connection, DIALER) else {
                 return Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
@@ -71,7 +71,7 @@ impl Net for SimNet {
                     Poll::Pending
                 }
             }
-        })
+        }))
         .await?;
         Ok(stream)
     }

@@ -17,7 +17,11 @@ use simpledynamo_protocol::{
     node::incarnation::PeerRecollection,
     ring::NodeId,
 };
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use std::time::Duration;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    time::Instant,
+};
 
 const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
@@ -112,6 +116,37 @@ fn cut_connections_come_back_both_ways() {
             net.cut();
         }
         assert_eq!(at_one.from(2), [1, 2, 3]);
+    });
+}
+
+#[test]
+fn nodes_connect_at_round_trips_of_up_to_a_second() {
+    for millis in [220, 1_000] {
+        run(async {
+            tokio::time::pause();
+            let net = MemoryNet::default();
+            net.set_round_trip(Duration::from_millis(millis));
+            let (two, _) = start(&net, &settings(2)).await;
+            let (one, _) = start(&net, &settings(1)).await;
+            connected(&one, TWO).await;
+            connected(&two, ONE).await;
+        });
+    }
+}
+
+/// A proxy accepts the connection although the peer's old host has vanished.
+#[test]
+fn an_attempt_that_hangs_ends_soon_after_the_peer_has_dialed() {
+    run(async {
+        tokio::time::pause();
+        let net = MemoryNet::default();
+        let (mut proxy, _) = net.bind(address(2)).await.unwrap();
+        let (one, _) = start(&net, &settings(1)).await;
+        let _unanswered = net.accept(&mut proxy).await.unwrap();
+        let began = Instant::now();
+        let (_two, _) = start(&net, &settings(2)).await;
+        connected(&one, TWO).await;
+        assert!(began.elapsed() < handshake::HANDSHAKE_TIME_MAX / 5, "{:?}", began.elapsed());
     });
 }
 
@@ -273,6 +308,7 @@ fn newer_connection_supersedes_and_the_older_ones_frames_are_dropped() {
 fn peer_that_does_not_read_costs_a_bounded_buffer_and_is_disconnected() {
     run(async {
         const BOUND: usize = 64 * 1024;
+        tokio::time::pause();
         let net = MemoryNet::default();
         let (mut listener, _) = net.bind(address(2)).await.unwrap();
         let mut tight = settings(1);

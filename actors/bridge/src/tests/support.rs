@@ -72,6 +72,7 @@ struct NetState {
     names: RefCell<BTreeMap<Host, Vec<SocketAddr>>>,
     pumps: RefCell<Vec<AbortHandle>>,
     flip: Cell<bool>,
+    round_trip: Cell<Duration>,
 }
 
 impl Default for MemoryNet {
@@ -95,6 +96,17 @@ impl MemoryNet {
         self.0.pumps.take().iter().for_each(AbortHandle::abort);
     }
 
+    /// Delays all bytes. Connecting then takes two round trips, as with TCP and TLS.
+    pub(super) fn set_round_trip(&self, round_trip: Duration) {
+        self.0.round_trip.set(round_trip);
+    }
+
+    async fn delay(&self, half_trips: u32) {
+        if !self.0.round_trip.get().is_zero() {
+            tokio::time::sleep(self.0.round_trip.get() * half_trips / 2).await;
+        }
+    }
+
     /// Flips a bit in the next bytes from a dialer to a listener.
     pub(super) fn flip(&self) {
         self.0.flip.set(true);
@@ -111,6 +123,7 @@ impl MemoryNet {
             if read > 0 && dialer && self.0.flip.take() {
                 chunk[read / 2] ^= 1;
             }
+            self.delay(1).await;
             if read == 0 || to.write_all(&chunk[..read]).await.is_err() {
                 break;
             }
@@ -149,6 +162,7 @@ impl Net for MemoryNet {
         let there = spawn_local(self.clone().pump(near_read, far_write, true));
         let back = spawn_local(self.clone().pump(far_read, near_write, false));
         self.0.pumps.borrow_mut().extend([there.abort_handle(), back.abort_handle()]);
+        self.delay(4).await;
         Ok(dialer)
     }
 

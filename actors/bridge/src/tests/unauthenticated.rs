@@ -60,6 +60,7 @@ fn oversized_and_unreadable_hellos_are_closed() {
 #[test]
 fn silent_connection_is_closed_after_the_timeout() {
     run(async {
+        tokio::time::pause();
         let net = MemoryNet::default();
         let (two, _) = start(&net, &settings(2)).await;
         let mut silent = reach(&net, 2).await.unwrap();
