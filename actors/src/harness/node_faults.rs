@@ -170,6 +170,13 @@ impl World {
         self.wire.borrow_mut().reset(one, other);
     }
 
+    /// Discards the bytes of the open connection from `from` to `to` without an error, as a proxy
+    /// does whose other side has vanished. A new connection works.
+    pub fn black_hole(&mut self, from: impl Id, to: impl Id) {
+        let (from, to) = (self.checked_id(from), self.checked_id(to));
+        self.wire.borrow_mut().black_hole(from, to);
+    }
+
     /// Makes an actor of the node panic, as a bug would.
     pub fn break_actor(&mut self, node: impl Id) {
         let node = self.checked_id(node);

@@ -120,6 +120,8 @@ struct Connection {
     incarnations: [u64; 2],
     ends: [Endpoint; 2],
     pipes: [Pipe; 2],
+    /// Whether a proxy acknowledges all segments and discards them.
+    is_black_hole: bool,
 }
 
 #[derive(Default)]
@@ -291,6 +293,7 @@ impl Wire {
             incarnations: [incarnation, 0],
             ends: Default::default(),
             pipes: Default::default(),
+            is_black_hole: false,
         };
         self.connections.insert(number, connection);
         self.send(number, DIALER, Segment::Syn, Delivery::default());
@@ -518,6 +521,12 @@ impl Wire {
         });
     }
 
+    /// Discards all further segments of the connections that `from` has dialed to `to`.
+    pub(super) fn black_hole(&mut self, from: NodeId, to: NodeId) {
+        let dialed = self.connections.values_mut().filter(|it| it.nodes == [from, to]);
+        dialed.for_each(|connection| connection.is_black_hole = true);
+    }
+
     /// Retransmits the held segments of each link for which `selects(from, to)` is true.
     pub(super) fn release(&mut self, selects: impl Fn(NodeId, NodeId) -> bool) {
         let mut released = Vec::new();
@@ -540,7 +549,8 @@ impl Wire {
 
     fn arrive(&mut self, number: u64, side: usize, segment: Segment) {
         let now = self.now();
-        let Some(conn) = self.connections.get_mut(&number) else { return };
+        let connection = self.connections.get_mut(&number);
+        let Some(conn) = connection.filter(|conn| !conn.is_black_hole) else { return };
         let (from, to) = (conn.nodes[side], conn.nodes[1 - side]);
         let to_incarnation = conn.incarnations[1 - side];
         let up = self.hosts.get(&to).is_some_and(|host| host.up);
