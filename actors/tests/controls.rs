@@ -17,6 +17,8 @@ mod delivery_scenes;
 mod deploy_scenes;
 #[path = "fixtures/entities.rs"]
 mod fixtures;
+#[path = "fixtures/link_scenes.rs"]
+mod link_scenes;
 #[path = "fixtures/mailbox.rs"]
 mod mailbox;
 #[path = "controls/ring_scenes.rs"]
@@ -144,6 +146,7 @@ macro_rules! controls {
             let each = |(rule, ..): (Rule, u64, &str)| rule.strategies().iter().map(move |it| (rule, *it));
             controls.extend(SLOW_CONTROLS.into_iter().flat_map(each));
             controls.extend(DELIVERY_SCENES.into_iter().flat_map(|(rule, ..)| each((rule, 0, ""))));
+            controls.extend(LINK_SCENES.into_iter().flat_map(|(rule, _)| each((rule, 0, ""))));
             controls.sort_by_key(|control| needed.iter().position(|it| it == control));
             assert_eq!(controls, needed);
         }
@@ -332,6 +335,25 @@ fn deliveries_without_their_rules() {
         }
     }
     assert!(undetected.is_empty(), "{undetected:#?}");
+}
+
+const LINK_SCENES: [(Rule, Scene); 2] = [
+    (Rule::EndedRoundsWithdrawn, link_scenes::small_values_fill_the_links_to_a_region),
+    (Rule::SilentLinksRedial, link_scenes::a_proxy_keeps_dead_connections),
+];
+
+#[test]
+fn links_without_their_rules() {
+    let is_late = |result: Result<(), Failure>| result.is_err_and(|it| it.text.contains("is late"));
+    for (rule, scene) in LINK_SCENES {
+        for &replication in rule.strategies() {
+            let run = |broken| scene(Config { replication, broken, ..Config::new(1) });
+            assert_eq!(run(None), Ok(()), "{rule:?}");
+            assert!(is_late(run(Some(rule))), "{rule:?}, {}", replication.name());
+        }
+    }
+    let unmeasured = Config { broken: Some(Rule::TimesFollowRoundTrip), ..Config::new(1) };
+    assert!(is_late(link_scenes::each_region_reads(unmeasured)));
 }
 
 #[test]

@@ -31,6 +31,8 @@ pub mod link;
 pub mod listen;
 pub mod net;
 mod peer_addresses;
+pub mod send_queue;
+mod silence;
 #[cfg(test)]
 mod tests;
 
@@ -44,6 +46,7 @@ use listen::PeerListener;
 use net::Net;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use peer_addresses::PeerAddresses;
+use send_queue::FrameNumber;
 use simpledynamo_base::common::memory::MemoryMeters;
 use simpledynamo_base::{
     common::metrics::HistogramSnapshot,
@@ -120,6 +123,7 @@ pub struct Counters {
     pub frames_in: u64,
     /// Bytes received, excluding handshakes.
     pub bytes_in: u64,
+    /// Frames that did not fit into their queue, or waited there for too long.
     pub dropped_full: u64,
     pub dropped_unconnected: u64,
     pub dropped_large: u64,
@@ -283,7 +287,7 @@ impl Inbound for Redialing {
             if *id != peer.id {
                 link.redial_soon();
             } else if self.dialed_us {
-                link.redial();
+                link.dialed_by(peer);
             }
         }
         self.inbound.met(peer);
@@ -363,8 +367,29 @@ impl BridgeSender {
         origin: impl Into<Origin>,
     ) -> Sent {
         let (origin, links) = (origin.into(), self.links.0.read());
-        let send = |link: &Link| link.send(message, epoch, origin, &self.recorder);
+        let send = |link: &Link| link.send(message, epoch, origin, &self.recorder).0;
         links.get(&to).map_or(Sent::NoSuchPeer, send)
+    }
+
+    /// Like [`BridgeSender::send_stamped`], for a message whose answer may become unnecessary.
+    /// Returns a number for [`BridgeSender::withdraw`] if the message may have to wait.
+    #[doc(hidden)]
+    pub fn send_withdrawable(
+        &self,
+        to: NodeId,
+        message: &Message,
+        epoch: u64,
+        origin: Origin,
+    ) -> Option<FrameNumber> {
+        self.links.0.read().get(&to)?.send(message, epoch, origin, &self.recorder).1
+    }
+
+    /// Lets a slow link drop a message early. A link that keeps up still delivers it.
+    #[doc(hidden)]
+    pub fn withdraw(&self, to: NodeId, number: FrameNumber) {
+        if let Some(link) = self.links.0.read().get(&to) {
+            link.withdraw(number);
+        }
     }
 
     /// Whether `peer` is connected and supports conditional accepts, and its clock is known.
@@ -480,6 +505,30 @@ impl BridgeHandle {
         self.links_by_peer()
             .get(&peer)
             .is_some_and(|link| link.update_peer_clock(incarnation, ahead, exact))
+    }
+
+    /// Counts a status poll of `peer`, whose answer goes to [`BridgeHandle::update_peer_clock`].
+    /// Call it once a second. A connection without answers is replaced.
+    #[doc(hidden)]
+    pub fn count_poll(&self, peer: NodeId) {
+        if let Some(link) = self.links_by_peer().get(&peer) {
+            link.count_poll();
+        }
+    }
+
+    /// Returns true once after the queue for `peer` has dropped accepts, when it has dropped none
+    /// since the last call.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn take_drops(&self, peer: NodeId) -> bool {
+        self.links_by_peer().get(&peer).is_some_and(Link::take_drops)
+    }
+
+    /// Whether `peer` is connected, and so old that it may answer no status poll.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn predates_status(&self, peer: NodeId) -> bool {
+        self.links_by_peer().get(&peer).is_some_and(Link::predates_status)
     }
 
     #[must_use]

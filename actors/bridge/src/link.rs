@@ -3,15 +3,17 @@
 //! Links are one-way. The peer's messages arrive on the connection that the peer dialed
 //! ([`super::listen`]).
 //!
-//! Senders encode directly into the link's buffer. One task per peer writes the whole buffer, so
-//! under load many messages share a system call and a checksum. Sending never blocks: a message that
-//! does not fit is dropped and counted.
+//! Senders encode directly into the link's [queue](super::send_queue). One task per peer writes it,
+//! so under load many messages share a system call and a checksum. Sending never blocks: a message
+//! that does not fit, or has waited too long, is dropped and counted.
 //!
-//! **Without a connection**, messages are queued during a connection attempt (at most
-//! [`HANDSHAKE_TIME_MAX`](handshake::HANDSHAKE_TIME_MAX)). If it fails they are dropped, as are
-//! messages sent during the backoff. A late message is of little use because its sender has tried
-//! another node, and a returning peer must not start with a backlog. Correctness never depends on
-//! delivery.
+//! **Without a connection**, messages are queued during a connection attempt. If it fails they are
+//! dropped, as are messages sent during the backoff. A late message is of little use because its
+//! sender has tried another node, and a returning peer must not start with a backlog. Correctness
+//! never depends on delivery.
+//!
+//! **A connection ends** when it fails, when a write makes no progress, when another incarnation of
+//! the peer dials this node, and when the peer stays [silent](super::silence).
 //!
 //! **Memory.** Queued and unwritten bytes together stay within `peer_bytes`. The buffers may take
 //! twice that, and are freed after a burst. A message above the limit is sent alone.
@@ -28,6 +30,8 @@ use super::{
     },
     net::Net,
     peer_addresses::PeerAddresses,
+    send_queue::{Dropped, FrameKind, FrameNumber, SendQueue},
+    silence::Silence,
 };
 use crate::flow::{Origin, Recorder, Trace};
 use bytes::BytesMut;
@@ -47,6 +51,7 @@ use simpledynamo_protocol::{
 use std::{
     future::poll_fn,
     io,
+    pin::pin,
     rc::Rc,
     sync::{
         Arc,
@@ -58,7 +63,7 @@ use std::{
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     sync::Notify,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep},
 };
 
 pub const BACK_OFF_MIN: Duration = Duration::from_millis(20);
@@ -68,8 +73,9 @@ pub const BACK_OFF_MAX: Duration = Duration::from_millis(100);
 /// A connection that lasted this long is redialed without backoff. A peer that accepts and
 /// immediately closes must not make this node spin.
 const STABLE_AFTER: Duration = Duration::from_millis(500);
-/// A connection whose write blocks this long is closed, because its data has gone stale.
-pub const STALL_TIME_MAX: Duration = Duration::from_secs(2);
+/// A connection whose write blocks this long is closed. TCP's slow start needs four round trips to
+/// send the kernel's unsent bytes.
+pub const STALL_TIME_MAX: Duration = Duration::from_secs(5);
 /// How long an attempt may continue after the peer has dialed this node. It may wait at an address
 /// or a proxy that the peer has left.
 const ATTEMPT_TIME_AFTER_PEER: Duration = Duration::from_secs(1);
@@ -78,8 +84,8 @@ pub(super) const CONNECTION_LOG_BURST: u32 = 4;
 /// How often the link's task yields before a write, so that more messages share the write. One
 /// message can wake three tasks in sequence: a reader, a router and a coordinator.
 const TURNS: usize = 3;
-/// The capacity in bytes that an empty buffer may keep.
-const IDLE_CAPACITY_MAX: usize = 1024 * 1024;
+/// The reason in the flow record of a frame that a queue drops.
+const FULL: &str = "too much waits for that node";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sent {
@@ -140,15 +146,15 @@ impl Default for LinkLogs {
 
 #[derive(Default)]
 struct Queue {
-    /// Encoded frames, without their checksums.
-    waiting: BytesMut,
-    frames: u64,
+    waiting: SendQueue,
     /// Messages queued so far, per [`MessageClass`].
     sent: [u64; MessageClass::ALL.len()],
     /// Bytes of the current write that are still unwritten. `writing_frames` counts all its frames.
     writing_bytes: usize,
     writing_frames: u64,
     state: State,
+    silence: Silence,
+    drops: Drops,
     /// The protocol version of the last connection.
     version: u16,
     /// The peer's version cannot read traces.
@@ -206,7 +212,26 @@ enum State {
     #[default]
     Dialing,
     Connected(PeerIdentity),
+    /// The link's task is about to close the connection for this reason, and to dial again.
+    Closing(&'static str),
     BackingOff,
+}
+
+/// Whether the peer has yet to learn that a full or slow queue has dropped accepts.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Drops {
+    #[default]
+    None,
+    /// There were some since the last call of [`Link::take_drops`].
+    Continuing,
+    Ended,
+}
+
+struct QueuedFrame {
+    bytes: usize,
+    number: Option<FrameNumber>,
+    /// Whether the queue was empty before.
+    is_first: bool,
 }
 
 impl Link {
@@ -224,20 +249,27 @@ impl Link {
         }))
     }
 
-    /// Queues or drops `message`, without blocking. `recorder` belongs to the calling thread.
+    /// Queues or drops `message`, without blocking. `recorder` belongs to the calling thread. A
+    /// frame that may have to wait gets a number for [`Link::withdraw`].
     pub(super) fn send(
         &self,
         message: &Message,
         epoch: u64,
         origin: Origin,
         recorder: &Recorder,
-    ) -> Sent {
-        let (mut sent, mut bytes, mut first) = (Sent::Queued, 0, false);
+    ) -> (Sent, Option<FrameNumber>) {
+        let mut sent = Sent::Queued;
+        let mut number = None;
+        let mut is_first = false;
         recorder.send(self.0.config.peer, message, origin, |trace| {
-            (sent, bytes, first) = self.queue(message, trace, epoch, recorder);
+            let mut bytes = 0;
+            match self.queue(message, trace, epoch, recorder) {
+                Ok(queued) => QueuedFrame { bytes, number, is_first } = queued,
+                Err(dropped) => sent = dropped,
+            }
             match sent {
                 Sent::Queued => Ok(bytes),
-                Sent::Full => Err("too much waits for that node"),
+                Sent::Full => Err(FULL),
                 Sent::Unconnected => Err("no connection"),
                 Sent::TooLarge => Err("larger than a frame may be"),
                 Sent::TooLate => Err("its time is up"),
@@ -245,7 +277,7 @@ impl Link {
             }
         });
         // Outside the locks, because waking another thread is a system call.
-        if first {
+        if is_first {
             self.0.wake.notify_one();
         }
         if sent == Sent::TooLarge {
@@ -255,24 +287,23 @@ impl Link {
                 .too_large
                 .warn(|| format!("dropped {name} for node {peer}: it is larger than any frame"));
         }
-        sent
+        (sent, number)
     }
 
-    /// Encodes `message` into the queue. Returns the result, the frame size, and whether the queue
-    /// was empty before.
+    /// Encodes `message` into the queue.
     fn queue(
         &self,
         message: &Message,
         trace: Option<Trace>,
         epoch: u64,
         recorder: &Recorder,
-    ) -> (Sent, usize, bool) {
+    ) -> Result<QueuedFrame, Sent> {
         let mut queue = self.0.queue.lock();
         if matches!(queue.state, State::BackingOff) {
             self.0.counters.lock().dropped_unconnected += 1;
-            return (Sent::Unconnected, 0, false);
+            return Err(Sent::Unconnected);
         }
-        let waiting = queue.waiting.len() + queue.writing_bytes;
+        let waiting = queue.waiting.bytes() + queue.writing_bytes;
         // An empty buffer takes a frame of any valid size, because a value that was stored under a
         // larger size limit must still reach the peer.
         let limit = if waiting == 0 {
@@ -280,7 +311,7 @@ impl Link {
         } else {
             self.0.config.peer_bytes.saturating_sub(waiting)
         };
-        let idle = queue.waiting.is_empty();
+        let is_first = queue.waiting.is_empty();
         let trace = trace.filter(|_| !queue.omit_traces);
         queue.traced |= trace.is_some();
         let timed = match message {
@@ -289,7 +320,7 @@ impl Link {
                 if request.expires < clock.steady() {
                     // Drop the expired request. If the peer's clock is unknown, it would be sent
                     // with `NO_DEADLINE` and get a new lifetime.
-                    return (Sent::TooLate, 0, false);
+                    return Err(Sent::TooLate);
                 }
                 let expires =
                     queue.clock.deadline_of(request, || clock.now(), self.0.config.tombstone_grace);
@@ -310,28 +341,72 @@ impl Link {
             _ => None,
         };
         let message = timed.as_ref().unwrap_or(message);
-        let bytes = match codec::encode_without_checksum(
-            message,
-            trace.as_ref(),
-            epoch,
-            &mut queue.waiting,
-            limit,
-        ) {
-            Ok(bytes) => bytes,
+        let encode = |out: &mut BytesMut| {
+            codec::encode_without_checksum(message, trace.as_ref(), epoch, out, limit)
+        };
+        let kind = FrameKind::of(message);
+        let (bytes, number) = match queue.waiting.push(kind, encode) {
+            Ok(pushed) => pushed,
             Err(_) if waiting > 0 => {
+                if kind == FrameKind::Proposal {
+                    queue.drops = Drops::Continuing;
+                }
                 self.0.counters.lock().dropped_full += 1;
-                return (Sent::Full, 0, false);
+                return Err(Sent::Full);
             }
             Err(_) => {
                 self.0.counters.lock().dropped_large += 1;
-                return (Sent::TooLarge, 0, false);
+                return Err(Sent::TooLarge);
             }
         };
-        queue.frames += 1;
         if let Some(count) = queue.sent.get_mut(message.class() as usize) {
             *count += 1;
         }
-        (Sent::Queued, bytes, idle)
+        Ok(QueuedFrame { bytes, number, is_first })
+    }
+
+    pub(super) fn withdraw(&self, number: FrameNumber) {
+        self.0.queue.lock().waiting.withdraw(number);
+    }
+
+    /// Handles a new connection from the peer, whose incarnation may have replaced the one at the
+    /// other end of this link.
+    pub(super) fn dialed_by(&self, peer: PeerIdentity) {
+        let mut queue = self.0.queue.lock();
+        queue.silence.restart();
+        if matches!(queue.state, State::Connected(known) if known != peer) {
+            queue.silence = Silence::default();
+            queue.close("the peer has restarted");
+            self.0.wake.notify_one();
+        }
+        self.redial();
+    }
+
+    /// Counts a status poll, and ends the connection if too many have no answer.
+    pub(super) fn count_poll(&self) {
+        let mut queue = self.0.queue.lock();
+        let is_connected = matches!(queue.state, State::Connected(_));
+        if is_connected && queue.version >= VERSION_PAST && queue.silence.poll() {
+            queue.close("the peer does not answer");
+            self.0.wake.notify_one();
+        }
+    }
+
+    /// Returns true once after dropped accepts, when there has been none since the last call.
+    pub(super) fn take_drops(&self) -> bool {
+        let mut queue = self.0.queue.lock();
+        let before = queue.drops;
+        queue.drops = match before {
+            Drops::Continuing => Drops::Ended,
+            Drops::None | Drops::Ended => Drops::None,
+        };
+        before == Drops::Ended
+    }
+
+    /// Whether the peer is connected, and so old that it may answer no status poll.
+    pub(super) fn predates_status(&self) -> bool {
+        let queue = self.0.queue.lock();
+        matches!(queue.state, State::Connected(_)) && queue.version < VERSION_PAST
     }
 
     /// Skips the current or next backoff, so that a peer that has just started is reached sooner.
@@ -353,6 +428,7 @@ impl Link {
         if !matches!(queue.state, State::Connected(peer) if peer.incarnation == incarnation) {
             return false;
         }
+        queue.silence.answered();
         let baseline = queue.first_ahead.filter(|(first, _)| *first == incarnation);
         if baseline.is_none() && exact {
             queue.first_ahead = Some((incarnation, by));
@@ -368,7 +444,7 @@ impl Link {
     pub(super) fn identity(&self) -> Option<PeerIdentity> {
         match self.0.queue.lock().state {
             State::Connected(peer) => Some(peer),
-            State::Dialing | State::BackingOff => None,
+            State::Dialing | State::Closing(_) | State::BackingOff => None,
         }
     }
 
@@ -380,7 +456,7 @@ impl Link {
 
     pub(super) fn waiting(&self) -> usize {
         let queue = self.0.queue.lock();
-        queue.waiting.len() + queue.writing_bytes
+        queue.waiting.bytes() + queue.writing_bytes
     }
 
     pub(super) fn stats(&self) -> LinkStats {
@@ -408,6 +484,7 @@ impl Link {
         let mut failures = 0;
         loop {
             self.0.queue.lock().dial();
+            let began = Instant::now();
             let dialing = self.dial(&net, &credentials, &addresses, &*inbound);
             let dialed = self.attempt(dialing).await;
             match dialed.and_then(|dialed| refuse_stale_peer(dialed, &*inbound)) {
@@ -418,10 +495,11 @@ impl Link {
                     logs.connected
                         .info(|| format!("connected to node {peer} at {}", addresses.name(peer)));
                     let since = Instant::now();
+                    self.0.queue.lock().waiting.set_handshake_time(since - began);
                     self.connected(identity, version, &recorder);
                     inbound.met(identity);
                     let sends_batches = N::BATCHES && version >= VERSION_BATCHES;
-                    let end = self.write_frames(stream, sends_batches).await;
+                    let end = self.write_frames(stream, sends_batches, &recorder).await;
                     self.0.logs.ended.info(|| format!("connection to node {peer} ended: {end}"));
                     self.lost();
                     failures = if since.elapsed() >= STABLE_AFTER { 0 } else { failures + 1 };
@@ -441,12 +519,12 @@ impl Link {
                 self.back_off(&recorder);
                 let seed = u64::from(credentials.me.id.0) << 32 | u64::from(peer.0);
                 let soon = async {
-                    tokio::time::sleep(BACK_OFF_MIN).await;
+                    sleep(BACK_OFF_MIN).await;
                     self.0.others.notified().await;
                 };
                 tokio::select! {
                     biased;
-                    () = tokio::time::sleep(pause(failures, seed)) => {}
+                    () = sleep(pause(failures, seed)) => {}
                     () = self.0.redial.notified() => {}
                     () = soon => {}
                 }
@@ -495,10 +573,15 @@ impl Link {
         &self,
         mut stream: S,
         sends_batches: bool,
+        recorder: &Recorder,
     ) -> io::Error {
         let mut batch = BytesMut::new();
         loop {
-            if let frames @ 1.. = self.take(&mut batch) {
+            let frames = match self.take(&mut batch, recorder) {
+                Ok(frames) => frames,
+                Err(closing) => return closing,
+            };
+            if frames > 0 {
                 if sends_batches && frames > 1 {
                     codec::wrap_in_batch(&mut batch);
                 } else {
@@ -525,31 +608,57 @@ impl Link {
         }
     }
 
-    /// Swaps `batch` with the queue's buffer. Returns the number of its frames.
-    fn take(&self, batch: &mut BytesMut) -> u64 {
-        batch.clear();
-        if batch.capacity() > IDLE_CAPACITY_MAX {
-            *batch = BytesMut::new();
-        }
+    /// Moves the next frames into `batch`, and returns their number. Fails if the connection must end.
+    fn take(&self, batch: &mut BytesMut, recorder: &Recorder) -> io::Result<u64> {
         let mut queue = self.0.queue.lock();
-        std::mem::swap(&mut queue.waiting, batch);
-        (queue.traced, queue.first_expiry) = (false, None);
+        queue.check_open()?;
+        let mut dropped = Dropped::default();
+        let frames = queue.waiting.pop(batch, self.0.config.peer_bytes, &mut dropped);
+        if queue.waiting.is_empty() {
+            (queue.traced, queue.first_expiry) = (false, None);
+        }
         queue.writing_bytes = batch.len();
-        queue.writing_frames = std::mem::take(&mut queue.frames);
-        queue.writing_frames
+        queue.writing_frames = frames;
+        if dropped.has_proposal {
+            queue.drops = Drops::Continuing;
+        }
+        if dropped.frames > 0 {
+            drop(queue);
+            record_dropped(&dropped, FULL, recorder);
+            self.0.counters.lock().dropped_full += dropped.frames;
+        }
+        Ok(frames)
+    }
+
+    /// Completes a write or a flush. The kernel nearly always accepts the bytes immediately.
+    async fn complete<T>(&self, output: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+        let mut output = pin!(output);
+        if let Some(result) = poll_immediate(&mut output).await {
+            return result;
+        }
+        self.0.queue.lock().waiting.fall_behind();
+        let mut stalled = pin!(sleep(STALL_TIME_MAX));
+        loop {
+            self.0.queue.lock().check_open()?;
+            tokio::select! {
+                biased;
+                result = &mut output => {
+                    // The other end reads, so the polls only wait behind other frames.
+                    self.0.queue.lock().silence.restart();
+                    return result;
+                }
+                () = &mut stalled => {
+                    return Err(io::Error::new(io::ErrorKind::TimedOut, "the peer does not read"));
+                }
+                () = self.0.wake.notified() => {}
+            }
+        }
     }
 
     async fn write<S: AsyncWrite + Unpin>(&self, stream: &mut S, batch: &[u8]) -> io::Result<()> {
         let mut left = batch;
         while !left.is_empty() {
-            // Try without a timeout first: the kernel nearly always accepts the bytes immediately.
-            let taken = match poll_immediate(stream.write(left)).await {
-                Some(taken) => Ok(taken),
-                None => timeout(STALL_TIME_MAX, stream.write(left)).await,
-            };
-            let taken = taken.unwrap_or_else(|_| {
-                Err(io::Error::new(io::ErrorKind::TimedOut, "the peer does not read"))
-            })?;
+            let taken = self.complete(stream.write(left)).await?;
             if taken == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
             }
@@ -562,12 +671,13 @@ impl Link {
         let frames = std::mem::take(&mut self.0.queue.lock().writing_frames);
         self.0.counters.lock().frames_out += frames;
         self.0.batches.record(frames);
-        stream.flush().await
+        self.complete(stream.flush()).await
     }
 
     fn connected(&self, identity: PeerIdentity, version: u16, recorder: &Recorder) {
         let mut queue = self.0.queue.lock();
         queue.state = State::Connected(identity);
+        queue.silence.restart();
         queue.version = version;
         queue.omit_traces = version < VERSION_TRACES;
         if version < VERSION_PAST {
@@ -584,7 +694,7 @@ impl Link {
         let dropped = why.map(|why| (queue.take_frames(), why));
         drop(queue);
         if let Some((dropped, why)) = dropped {
-            self.record_dropped(&dropped, why, recorder);
+            self.count_unconnected(&dropped, why, recorder);
         }
         self.0.counters.lock().connects += 1;
     }
@@ -604,23 +714,20 @@ impl Link {
         queue.state = State::BackingOff;
         let dropped = queue.take_frames();
         drop(queue);
-        self.record_dropped(&dropped, "no connection", recorder);
+        self.count_unconnected(&dropped, "no connection", recorder);
     }
 
-    /// Reports dropped frames. Call it with the queue unlocked, because senders lock the recorder
-    /// first and the queue second.
-    fn record_dropped(&self, dropped: &DroppedFrames, why: &'static str, recorder: &Recorder) {
-        if dropped.traced {
-            recorder.record_dropped(&codec::traced(&dropped.waiting), why);
-        }
+    fn count_unconnected(&self, dropped: &Dropped, why: &'static str, recorder: &Recorder) {
+        record_dropped(dropped, why, recorder);
         self.0.counters.lock().dropped_unconnected += dropped.frames;
     }
 }
 
-struct DroppedFrames {
-    waiting: BytesMut,
-    traced: bool,
-    frames: u64,
+/// Call it with the queue unlocked, because senders lock the recorder first and the queue second.
+fn record_dropped(dropped: &Dropped, why: &'static str, recorder: &Recorder) {
+    if !dropped.traces.is_empty() {
+        recorder.record_dropped(&dropped.traces, why);
+    }
 }
 
 impl Queue {
@@ -629,15 +736,25 @@ impl Queue {
     fn dial(&mut self) {
         self.state = State::Dialing;
         self.clock = PeerClock::Unknown;
+        self.waiting.fall_behind();
     }
 
-    fn take_frames(&mut self) -> DroppedFrames {
-        self.first_expiry = None;
-        DroppedFrames {
-            waiting: std::mem::take(&mut self.waiting),
-            traced: std::mem::take(&mut self.traced),
-            frames: std::mem::take(&mut self.frames),
+    /// Keeps the queued and the following frames for the next connection.
+    fn close(&mut self, why: &'static str) {
+        self.state = State::Closing(why);
+        self.clock = PeerClock::Unknown;
+    }
+
+    fn check_open(&self) -> io::Result<()> {
+        match self.state {
+            State::Closing(why) => Err(io::Error::other(why)),
+            State::Dialing | State::Connected(_) | State::BackingOff => Ok(()),
         }
+    }
+
+    fn take_frames(&mut self) -> Dropped {
+        (self.traced, self.first_expiry) = (false, None);
+        self.waiting.clear()
     }
 }
 
@@ -703,7 +820,7 @@ mod tests {
                 timeout_ms: 1,
                 expires: recorder.clock().steady() + lifetime,
             };
-            link.send(&request.into(), 0, Origin::default(), &recorder)
+            link.send(&request.into(), 0, Origin::default(), &recorder).0
         };
         let connect = || {
             link.connected(PeerIdentity { id: peer, store: 1, incarnation: 1 }, 3, &recorder);
@@ -730,7 +847,7 @@ mod tests {
             let request = AcceptIf { key: "k".into(), base: None, record, expires: 5_000 };
             link.send(&request.into(), 0, Origin::default(), &recorder);
             let mut frames = BytesMut::new();
-            link.take(&mut frames);
+            link.take(&mut frames, &recorder).unwrap();
             codec::write_checksums(&mut frames);
             match codec::Decoder::new(1024).decode(&mut frames) {
                 Ok(Some(codec::Decoded::Message(Message::AcceptIf(sent)))) => sent.expires,

@@ -149,6 +149,8 @@ impl Net for Tcp {
         stream.set_nodelay(true)?;
         keep_alive(&stream)?;
         platform::limit_unacknowledged_time(&SockRef::from(&stream), UNACKNOWLEDGED_TIME_MAX)?;
+        // A sandbox may lack the option. The link then works with a longer queue in the kernel.
+        platform::limit_unsent_bytes(&SockRef::from(&stream), UNSENT_BYTES_MAX).ok();
         Ok(stream)
     }
 }

@@ -243,6 +243,10 @@ rules! {
     AnyNodeRuns,
     /// A delegated command runs once per ticket. Disabled: once per request.
     TicketRunsOnce,
+    /// A slow link drops the requests of rounds that have ended. Disabled: they wait like others.
+    EndedRoundsWithdrawn,
+    /// A node dials a peer again that answers no status poll. Disabled: it keeps the connection.
+    SilentLinksRedial,
 }
 
 impl Rule {
@@ -284,6 +288,7 @@ impl Rule {
             | Rule::MoveSynced
             | Rule::MapVoteSynced
             | Rule::LossGuarded
+            | Rule::EndedRoundsWithdrawn
             | Rule::PassesPaced
             | Rule::LearnerSilent => &[Replication::Quorum],
             Rule::ExactlyOnce
@@ -314,6 +319,7 @@ impl Rule {
             | Rule::GuardAfterWait
             | Rule::RecentFirst
             | Rule::HeldRequestsStay
+            | Rule::SilentLinksRedial
             | Rule::VersionsInBatchDiffer
             | Rule::BarrierBeforePause
             | Rule::SuspectsHaveNoRank

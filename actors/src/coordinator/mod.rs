@@ -12,7 +12,7 @@ mod shared;
 mod trace;
 
 use crate::{
-    bridge::BridgeSender,
+    bridge::{BridgeSender, send_queue::FrameNumber},
     broken::{Rule, is_broken},
     common::{context::NodeContext, expiration_feed::PendingExpiration, metrics::RoundClassifier},
     flow::{Actor as FlowActor, Cause, Recorder, Route, is_observed},
@@ -26,6 +26,7 @@ use simpledynamo_protocol::{
     pages::PageAccess,
     record::Key,
     register::proposer::Proposer,
+    ring::NodeId,
     time::Now,
 };
 use std::rc::Rc;
@@ -62,6 +63,8 @@ pub struct Coordinator {
     proposer: Option<Proposer>,
     /// This coordinator's part of [`CoordinatorShared::idle_bytes`].
     idle_bytes: usize,
+    /// The current round's requests that may wait in the queue of a link.
+    waiting_frames: Vec<(NodeId, FrameNumber)>,
     /// The stamp of the proposer's messages: the epoch since which its range has its quorums.
     since: u64,
     /// The epoch of the map at which `since` was last checked.
@@ -89,6 +92,7 @@ impl Coordinator {
             status,
             proposer: None,
             idle_bytes: 0,
+            waiting_frames: Vec::new(),
             since: 0,
             checked: 0,
             effects: Effects::new(),
@@ -203,12 +207,13 @@ impl Coordinator {
                     let is_answer = matches!(message, message::Message::Answer(_))
                         || message.tag() == Holding::TAG;
                     if to != from {
-                        bridge.send_stamped(
-                            to,
-                            &message,
-                            if is_answer { 0 } else { epoch },
-                            origin,
-                        );
+                        if is_answer {
+                            bridge.send(to, &message, origin);
+                        } else if let Some(frame) =
+                            bridge.send_withdrawable(to, &message, epoch, origin)
+                        {
+                            self.waiting_frames.push((to, frame));
+                        }
                         continue;
                     }
                     if is_answer {
@@ -224,6 +229,9 @@ impl Coordinator {
                 // Only chain replication emits this effect.
                 Effect::List { .. } => {}
                 Effect::Note(note) => {
+                    if matches!(note, Note::Quorum { .. } | Note::Abandoned { .. }) {
+                        withdraw(bridge, &mut self.waiting_frames);
+                    }
                     let id = recorder.record(|record| {
                         trace::describe(record, note, from, &self.key, cause);
                     });
@@ -248,6 +256,15 @@ impl Coordinator {
         self.status.wake_at.set(next);
         if let Some(at) = next {
             self.shared.wake_by(at);
+        }
+    }
+}
+
+/// Withdraws the requests of a round that has ended.
+fn withdraw(bridge: &BridgeSender, frames: &mut Vec<(NodeId, FrameNumber)>) {
+    while let Some((to, frame)) = frames.pop() {
+        if !is_broken(Rule::EndedRoundsWithdrawn) {
+            bridge.withdraw(to, frame);
         }
     }
 }

@@ -4,22 +4,24 @@
 //! partitioned or refused node thus notices without any client traffic. If a peer is silent that
 //! long and returns with the same incarnation, there was a partition, and anti-entropy starts.
 //!
-//! Caveat: peers of older releases send no status. They count while they are connected.
+//! Caveat: peers of the oldest protocol versions send no status. They count while connected.
 
 use super::Membership;
 use crate::{
+    broken::{Rule, is_broken},
     common::peer_status::{PeerStatus, STATUS_INTERVAL},
+    flow::Cause,
     messages::{Phase, WasDisconnected},
     settings::Replication,
 };
 use simpledynamo_protocol::{
-    message::status::Condition,
+    message::{Missed, status::Condition},
     ring::{
         NodeId,
         availability::{Unserved, unserved},
     },
 };
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// A peer that has not reported for this long (several polls) does not count toward a quorum.
@@ -45,6 +47,10 @@ impl Membership {
         if self.is_stalled() {
             self.note_absence();
         }
+        // After a pause of this node, the missed polls come at once. They are no silence.
+        if self.polls.last.elapsed() >= STATUS_INTERVAL / 2 {
+            self.peers().for_each(|peer| self.check_link(peer));
+        }
         self.polls.last = Instant::now();
         self.request_all_statuses();
         self.peers().for_each(|peer| self.send_epoch(peer));
@@ -53,17 +59,25 @@ impl Membership {
         self.choose_founding();
     }
 
+    /// Replaces a silent connection, and reports dropped accepts once their link has room again.
+    fn check_link(&self, peer: NodeId) {
+        let bridge = &self.deps.bridge;
+        if !is_broken(Rule::SilentLinksRedial) {
+            bridge.count_poll(peer);
+        }
+        if bridge.take_drops(peer) {
+            bridge.send(peer, &Missed {}.into(), Cause::NONE);
+        }
+    }
+
     pub(super) fn unserved(&self) -> Vec<Unserved> {
         let settings = &self.settings;
-        let links = self.deps.bridge.links().into_iter();
-        let connected: BTreeSet<_> =
-            links.filter(|link| link.connected).map(|link| link.peer).collect();
         let quorum = (settings.read_quorum.max(settings.write_quorum), settings.ring.replicas());
         unserved(&self.ring, settings.me, quorum, |node| {
             if node == settings.me {
                 self.phase == Phase::Serving
             } else {
-                self.votes(node, connected.contains(&node))
+                self.votes(node, self.deps.bridge.predates_status(node))
             }
         })
     }
@@ -91,14 +105,14 @@ impl Membership {
         }
     }
 
-    fn votes(&self, peer: NodeId, connected: bool) -> bool {
+    fn votes(&self, peer: NodeId, predates_status: bool) -> bool {
         let incarnation = self.met.get(&peer).map(|met| met.incarnation);
         let status = self.exchange.peers().of(peer);
         match status.filter(|status| {
             incarnation.is_none_or(|incarnation| status.status.incarnation == incarnation)
         }) {
             Some(status) => status.status.ready && status.heard.elapsed() < SILENCE,
-            None => connected && self.polls.first.elapsed() >= SILENCE,
+            None => predates_status && self.polls.first.elapsed() >= SILENCE,
         }
     }
 

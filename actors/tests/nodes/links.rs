@@ -1,27 +1,22 @@
 //! Links between regions: distance, little bandwidth, and peers that stall.
 
+use crate::link_scenes::{
+    self, FAR, HOME, NEAR, fill_links, set_regions, start_writers, three_nodes, within,
+};
 use simpledynamo_actors::{
     harness::{Cluster, Config, Failure, Mix, Rng, Sim, ms, seed_or, swarm::Case},
+    messages::AskStatus,
     settings::Replication,
 };
 use simpledynamo_protocol::{
-    checker::history::Outcome, command::Command, record::Key, ring::NodeId,
+    checker::history::Outcome, command::Command, message::status::Condition, record::Key,
 };
 use std::time::Duration;
 
 const STRATEGIES: [Replication; 2] = [Replication::Quorum, Replication::Chain];
-const HOME: NodeId = NodeId(5554);
-const NEAR: NodeId = NodeId(5556);
-const FAR: NodeId = NodeId(5558);
 
-fn three_nodes(replication: Replication) -> Config {
-    Config { nodes: vec![HOME.0, NEAR.0, FAR.0], replication, ..Config::new(seed_or(1)) }
-}
-
-fn set_round_trip(t: &mut Sim, one: NodeId, other: NodeId, round_trip: Duration) {
-    for (from, to) in [(one, other), (other, one)] {
-        t.latency(from, to, round_trip / 2..round_trip / 2 + Duration::from_micros(200));
-    }
+fn config(replication: Replication) -> Config {
+    Config { replication, ..Config::new(seed_or(1)) }
 }
 
 /// Runs `step`, and returns the simulated time that it took.
@@ -53,7 +48,7 @@ fn longest_operation(t: &Sim, since: Duration) -> Duration {
 
 #[test]
 fn a_link_with_little_bandwidth_delays_a_large_value() -> Result<(), Failure> {
-    let mut t = three_nodes(Replication::Quorum).start().strict();
+    let mut t = three_nodes(config(Replication::Quorum));
     let (first, value) = (t.holders("k")?[0], "v".repeat(200_000));
     t.every_link(|link| _ = link.bandwidth(1_000_000));
     let took = timed(&mut t, |t| t.client(first).set("k", &value))?;
@@ -65,7 +60,7 @@ fn a_link_with_little_bandwidth_delays_a_large_value() -> Result<(), Failure> {
 
 #[test]
 fn a_node_that_stalls_runs_between_its_pauses() -> Result<(), Failure> {
-    let mut t = three_nodes(Replication::Quorum).start().strict();
+    let mut t = three_nodes(config(Replication::Quorum));
     t.crash(NEAR);
     t.stall(FAR, ms(300), ms(400), 3);
     for turn in 0..4 {
@@ -93,38 +88,107 @@ fn the_swarm_has_links_with_little_bandwidth_and_repeated_stalls() {
     }
 }
 
-/// Three regions. [`HOME`] and [`NEAR`] are 50 ms apart, and 120 ms from [`FAR`].
-fn regions() -> Result<Sim, Failure> {
-    let mut t = three_nodes(Replication::Quorum).start().strict();
-    for key in 0..12 {
-        t.client(HOME).set(&format!("k{key}"), "v")?;
-    }
-    set_round_trip(&mut t, HOME, NEAR, ms(50));
-    set_round_trip(&mut t, HOME, FAR, ms(120));
-    set_round_trip(&mut t, NEAR, FAR, ms(120));
-    t.advance(ms(5_000))?;
-    Ok(t)
-}
-
 #[test]
 fn a_read_takes_one_round_trip_to_the_nearest_region() -> Result<(), Failure> {
-    let mut t = regions()?;
-    for (node, nearest) in [(HOME, ms(50)), (NEAR, ms(50)), (FAR, ms(120))] {
-        for key in 0..12 {
-            let took = timed(&mut t, |t| t.client(node).get(&format!("k{key}")))?;
-            assert!(took <= nearest * 11 / 10, "k{key} at {node}: {took:?}");
-        }
-    }
-    Ok(())
+    link_scenes::each_region_reads(config(Replication::Quorum))
 }
 
 #[test]
 fn concurrent_reads_of_one_key_take_no_detour_to_its_coordinator() -> Result<(), Failure> {
-    let mut t = regions()?;
+    let mut t = three_nodes(config(Replication::Quorum));
+    set_regions(&mut t, ms(50), ms(120))?;
     let since = t.elapsed();
     let read =
         |_, _, rng: &mut Rng| (Key::from(format!("k{}", rng.below(4)).as_str()), Command::Get);
     t.clients(24).run(Mix::default().asking(read)).operations(200)?;
     assert!(longest_operation(&t, since) <= ms(132));
+    Ok(())
+}
+
+#[test]
+fn a_node_at_a_round_trip_of_a_second_serves_after_its_restart() -> Result<(), Failure> {
+    for replication in STRATEGIES {
+        let mut t = three_nodes(config(replication));
+        set_regions(&mut t, ms(30), ms(1_000))?;
+        t.restart(FAR).keep_disk();
+        t.advance(ms(25_000))?;
+        within(&mut t, ms(8_000), |t| t.client(FAR).incr("n"))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_connection_without_answers_is_replaced() -> Result<(), Failure> {
+    STRATEGIES.map(config).into_iter().try_for_each(link_scenes::a_proxy_keeps_dead_connections)
+}
+
+#[test]
+fn peers_dial_a_new_incarnation_although_their_connections_stay_open() -> Result<(), Failure> {
+    for replication in STRATEGIES {
+        let mut t = three_nodes(config(replication));
+        t.black_hole(HOME, FAR);
+        t.black_hole(NEAR, FAR);
+        t.restart(FAR).keep_disk();
+        t.advance(ms(500))?;
+        within(&mut t, ms(1_000), |t| t.client(FAR).get("k"))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_node_is_not_ready_while_its_connected_peers_have_never_answered() -> Result<(), Failure> {
+    let mut t = three_nodes(config(Replication::Quorum));
+    for from in [HOME, NEAR] {
+        t.link(from, FAR).only::<Condition>().drop(1.0);
+    }
+    t.restart(FAR).keep_disk();
+    t.advance(ms(8_000))?;
+    let status = t.inside(FAR, |node| async move { node.status.send(AskStatus).await.ok() })?;
+    assert!(!status.unserved.is_empty());
+    Ok(())
+}
+
+#[test]
+fn a_region_keeps_serving_while_small_values_fill_its_links() -> Result<(), Failure> {
+    link_scenes::small_values_fill_the_links_to_a_region(config(Replication::Quorum))
+}
+
+/// The writers offer 2 MB/s. Two coordinators share them, but a chain has one link to each member.
+#[test]
+fn a_region_keeps_serving_while_large_values_fill_its_links() -> Result<(), Failure> {
+    for (replication, bandwidth) in
+        [(Replication::Quorum, 625_000), (Replication::Chain, 1_250_000)]
+    {
+        fill_links(&mut three_nodes(config(replication)), bandwidth, 8, 100_000)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_peer_is_told_of_dropped_accepts_once_its_link_has_room() -> Result<(), Failure> {
+    let mut t = three_nodes(config(Replication::Quorum));
+    let reports = |t: &Sim| t.traffic_by_type().get("Missed").map_or(0, |(count, _)| *count);
+    for from in [HOME, NEAR] {
+        t.link(from, FAR).optional().bandwidth(250_000);
+    }
+    let writers = start_writers(&mut t, 8, 100_000)?;
+    t.advance(ms(4_000))?;
+    assert_eq!(reports(&t), 0, "no client has waited for the node, so it is not suspected");
+    writers.is_stopped.set(true);
+    t.advance(ms(4_000))?;
+    assert!((1..=2).contains(&reports(&t)), "{} reports", reports(&t));
+    Ok(())
+}
+
+/// The links have room for about 25 writes a second. Without a limit on the wait of large frames,
+/// they carry mostly rounds that have timed out.
+#[test]
+fn writers_that_fill_all_links_keep_making_progress() -> Result<(), Failure> {
+    let mut t = three_nodes(config(Replication::Quorum));
+    set_regions(&mut t, ms(70), ms(70))?;
+    t.every_link(|link| _ = link.optional().bandwidth(1_250_000));
+    let writers = start_writers(&mut t, 64, 100_000)?;
+    t.advance(ms(30_000))?;
+    assert!(writers.written.get() > 200, "only {} writes", writers.written.get());
     Ok(())
 }

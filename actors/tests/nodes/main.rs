@@ -9,6 +9,8 @@ mod delivery_scenes;
 mod deploy_scenes;
 #[path = "../fixtures/entities.rs"]
 mod fixtures;
+#[path = "../fixtures/link_scenes.rs"]
+mod link_scenes;
 #[path = "../fixtures/mailbox.rs"]
 mod mailbox;
 #[path = "../../../tests/seeds/mod.rs"]

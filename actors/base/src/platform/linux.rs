@@ -121,6 +121,11 @@ pub fn limit_unacknowledged_time(socket: &SockRef<'_>, time: Duration) -> io::Re
     socket.set_tcp_user_timeout(Some(time))
 }
 
+/// Makes a write block while this many bytes wait for their first transmission.
+pub fn limit_unsent_bytes(socket: &SockRef<'_>, bytes: u32) -> io::Result<()> {
+    socket.set_tcp_notsent_lowat(bytes)
+}
+
 /// The address of a Unix socket without a file, as systemd may use.
 pub fn abstract_socket(name: &[u8]) -> io::Result<SocketAddr> {
     SocketAddr::from_abstract_name(name)

@@ -143,6 +143,11 @@ pub fn limit_unacknowledged_time(_: &SockRef<'_>, _: Duration) -> io::Result<()>
     Ok(())
 }
 
+/// POSIX has no such option, so the size of the send buffer applies.
+pub fn limit_unsent_bytes(_: &SockRef<'_>, _: u32) -> io::Result<()> {
+    Ok(())
+}
+
 pub fn abstract_socket(_: &[u8]) -> io::Result<SocketAddr> {
     Err(io::ErrorKind::Unsupported.into())
 }

@@ -21,7 +21,8 @@ pub struct Alive {
     pub rpc: RpcId,
 }
 
-/// Tells a node that it was suspected and may have missed writes, so that it starts anti-entropy.
+/// Tells a node that it may have missed writes, so that it starts anti-entropy. It was suspected, or
+/// the sender's queue has dropped accepts for it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Missed {}
 
