@@ -27,6 +27,7 @@ const charts = [
 ].map(([id, ...rest]) => new Chart($(id), $(`${id}-now`), ...rest));
 const updateEntities = entities($("entities"));
 keyFinder($("find"), $("found"), ring);
+let stream = null;
 
 let user = null;
 let view = null;
@@ -95,7 +96,7 @@ function told(event) {
 
 /** The own node is silent: what is shown of all is old. */
 function silent() {
-  if (paused || performance.now() - heard < SILENCE_MILLIS || !$("broken").hidden) return;
+  if (paused || document.hidden || performance.now() - heard < SILENCE_MILLIS || !$("broken").hidden) return;
   say($("link"), "no connection");
   const others = (view?.nodes ?? []).filter((node) => node.id !== view.me);
   $("broken").replaceChildren(
@@ -114,8 +115,11 @@ function silent() {
   show();
 }
 
+/** A hidden tab closes its stream, because a browser opens only six connections to a server. */
 function listen() {
-  const source = new EventSource("/view/ring");
+  stream?.close();
+  if (document.hidden) return;
+  const source = stream = new EventSource("/view/ring");
   source.addEventListener("ring", told);
   source.addEventListener("error", () => {
     if (source.readyState === EventSource.CLOSED) setTimeout(listen, REOPEN_MILLIS);
@@ -155,6 +159,11 @@ async function start() {
   if (!user.statistics) return say($("link"), "the cluster’s status needs the permission +info");
   heard = performance.now();
   listen();
+  document.addEventListener("visibilitychange", () => {
+    heard = performance.now();
+    needsHistory = true;
+    listen();
+  });
   setInterval(silent, SILENCE_MILLIS / 4);
 }
 

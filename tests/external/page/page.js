@@ -71,7 +71,9 @@ async function open(browser, index, options = {}) {
   const complain = (text) => { if (!expected) complaints.push(text); };
   page.on("console", (message) => ["error", "warn"].includes(message.type()) && complain(`${message.type()}: ${message.text()}`));
   page.on("pageerror", (error) => complain(`exception: ${error.message}`));
-  page.on("requestfailed", (request) => complain(`failed: ${request.url()} ${request.failure()?.errorText}`));
+  // A hidden tab closes its stream.
+  const isClosed = (request) => request.url().endsWith("/view/ring") && request.failure()?.errorText === "net::ERR_ABORTED";
+  page.on("requestfailed", (request) => isClosed(request) || complain(`failed: ${request.url()} ${request.failure()?.errorText}`));
   // A page that was closed has nothing more to say.
   await page.goto(http(index), { waitUntil: "domcontentloaded" });
   await page.waitForFunction(() => document.querySelectorAll('#nodes tr[data-state="serving"]').length === 5, { timeout: 10_000 });
@@ -381,7 +383,8 @@ async function faults(page) {
     const [finding] = dynamo("status").split(". ");
     assert(finding.startsWith("degraded: node 5558 is down; one more failure"), finding);
     await verdict(page, finding);
-    assert((await texts(page, "#verdict code")).join() === "dynamo start 5558", "no next step");
+    const steps = (await texts(page, "#verdict code")).join();
+    assert(steps === "dynamo start 5558", `the next step is "${steps}"`);
   });
   redis("set", "greeting", "while 5558 is down");
   await check("the others suspect it", () =>
@@ -410,6 +413,17 @@ async function faults(page) {
   });
   dynamo("resume", "5560");
   await check("and goes on within 2 s", () => becomes(page, 5560, ["serving"], 2000).then(() => ""));
+}
+
+async function tabs(browser) {
+  const pages = [];
+  await check("twenty tabs load, and the first is live again when it is shown", async () => {
+    while (pages.length < 20) pages.push(await open(browser, 1));
+    await pages[0].bringToFront();
+    await pages[0].$eval("#link", (link) => (link.textContent = ""));
+    await pages[0].waitForFunction(() => document.querySelector("#link").textContent.startsWith("live"), { timeout: 5000 });
+  });
+  for (const page of pages) await close(page);
 }
 
 async function own(browser) {
@@ -545,6 +559,7 @@ async function entities(browser) {
     await entities(browser);
     await faults(page);
     await close(page);
+    await tabs(browser);
     await own(browser);
     await moves(browser);
     is("nothing was complained about on the console", complaints.length === 0, complaints.slice(0, 5).join(" | "));
