@@ -13,4 +13,5 @@ mod lane;
 pub mod pacing;
 pub mod proximity;
 pub mod round_trip;
+pub mod transfer_window;
 pub mod window;
