@@ -10,6 +10,8 @@
 
 #![allow(clippy::print_stdout, reason = "the controls print their seeds")]
 
+#[path = "fixtures/catch_up_scenes.rs"]
+mod catch_up_scenes;
 #[path = "fixtures/delivery_scenes.rs"]
 mod delivery_scenes;
 #[path = "fixtures/deploy_scenes.rs"]
@@ -141,6 +143,9 @@ macro_rules! controls {
                 .collect();
             let mut controls = vec![$((Rule::$rule, Replication::$strategy),)+];
             controls.extend(ring_scenes::RULES);
+            let mut catch_up = CATCH_UP_SCENES.map(|(rule, strategy, ..)| (rule, strategy)).to_vec();
+            catch_up.dedup();
+            controls.extend(catch_up);
             controls.extend(OPERATOR_CONTROLS.map(|(rule, strategy, _)| (rule, strategy)));
             controls.extend(OPERATOR_SCENES.map(|(rule, strategy, _)| (rule, strategy)));
             let each = |(rule, ..): (Rule, u64, &str)| rule.strategies().iter().map(move |it| (rule, *it));
@@ -177,7 +182,7 @@ controls! {
     an_undetected_journal_truncation_in_a_chain: EndMark Chain 336,
     a_forgotten_sync: JournalsAnew Quorum 2,
     a_forgotten_sync_in_a_chain: JournalsAnew Chain 20,
-    a_copy_without_values_that_counts_in_a_chain: SparedCounts Chain 80,
+    a_copy_without_values_that_counts_in_a_chain: SparedCounts Chain 9,
     an_older_copy_that_votes: LivesCompared Quorum 65,
     an_older_copy_that_votes_in_a_chain: LivesCompared Chain 95,
     pages_after_their_record: PagesWithRecord Quorum 16,
@@ -303,6 +308,39 @@ fn scripted_recoveries_without_guards() {
         let result = run(Some(rule));
         assert!(result.as_ref().is_err_and(|it| it.text.contains(symptom)), "{rule:?} {result:?}");
     }
+}
+
+/// The rules of catch-up, each with its scene and its symptom.
+const CATCH_UP_SCENES: [(Rule, Replication, Scene, &str); 13] = {
+    use {Replication::*, catch_up_scenes::*};
+    [
+        (Rule::CopyKeepsTombstones, Quorum, a_record_arrives_after_its_deletion, "is back"),
+        (Rule::CopyKeepsTombstones, Chain, a_record_arrives_after_its_deletion, "is back"),
+        (Rule::LateRepliesCount, Quorum, a_node_refills_over_a_slow_link, "is not refilled"),
+        (Rule::LateRepliesCount, Quorum, pages_arrive_over_a_slow_link, "is not refilled"),
+        (Rule::LateRepliesCount, Chain, a_node_refills_over_a_slow_link, "is not refilled"),
+        (Rule::LateRepliesCount, Chain, pages_arrive_over_a_slow_link, "is not refilled"),
+        (Rule::ChecksKept, Quorum, a_peer_stalls_during_a_refill, "is not refilled"),
+        (Rule::WalkBeforeVote, Quorum, a_learner_gets_no_pages, "votes without its pages"),
+        (Rule::GapVoidsChecks, Quorum, a_node_stalls_and_misses_a_write, "lacks a write"),
+        (Rule::LossesVoidChecks, Quorum, a_short_outage_drops_a_write, "lacks a write"),
+        (Rule::SuspicionKeepsChecks, Quorum, a_node_is_falsely_suspected, "is not in sync"),
+        (Rule::QuorumMakesReady, Quorum, a_host_returns_briefly_and_dies, "is not ready"),
+        (Rule::CaughtUpNeedsAll, Quorum, a_host_returns_briefly_and_dies, "has caught up"),
+    ]
+};
+
+#[test]
+fn catch_up_without_its_rules() {
+    let mut undetected = Vec::new();
+    for (rule, replication, scene, symptom) in CATCH_UP_SCENES {
+        let run = |broken| scene(Config { replication, broken, ..Config::new(1) });
+        let results = (run(None), run(Some(rule)));
+        if !matches!(&results, (Ok(()), Err(failure)) if failure.text.contains(symptom)) {
+            undetected.push((rule, replication, results));
+        }
+    }
+    assert!(undetected.is_empty(), "{undetected:#?}");
 }
 
 /// The rules of deliveries, each with its scene and its symptom.

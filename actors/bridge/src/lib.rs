@@ -404,6 +404,12 @@ impl BridgeSender {
         self.links.0.read().get(&peer).map_or(0, Link::waiting)
     }
 
+    /// A number that grows whenever a message to `peer` may have been lost.
+    #[doc(hidden)]
+    pub fn losses(&self, peer: NodeId) -> u64 {
+        self.links.0.read().get(&peer).map_or(0, Link::losses)
+    }
+
     #[must_use]
     pub fn links(&self) -> Links {
         self.links.clone()

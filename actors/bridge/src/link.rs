@@ -36,7 +36,7 @@ use super::{
 use crate::flow::{Origin, Recorder, Trace};
 use bytes::BytesMut;
 use futures::future::{FutureExt, poll_immediate};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use simpledynamo_base::common::{
     log_limit::LogLimiter,
     metrics::{Histogram, HistogramSnapshot},
@@ -123,6 +123,8 @@ struct Shared {
     counters: Arc<Mutex<Counters>>,
     logs: LinkLogs,
     connections: AtomicU64,
+    /// This link's dropped frames and ended connections.
+    losses: AtomicU64,
     batches: Histogram,
 }
 
@@ -245,6 +247,7 @@ impl Link {
             counters,
             logs: LinkLogs::default(),
             connections: AtomicU64::new(0),
+            losses: AtomicU64::new(0),
             batches: Histogram::default(),
         }))
     }
@@ -300,7 +303,7 @@ impl Link {
     ) -> Result<QueuedFrame, Sent> {
         let mut queue = self.0.queue.lock();
         if matches!(queue.state, State::BackingOff) {
-            self.0.counters.lock().dropped_unconnected += 1;
+            self.count_losses(1).dropped_unconnected += 1;
             return Err(Sent::Unconnected);
         }
         let waiting = queue.waiting.bytes() + queue.writing_bytes;
@@ -351,11 +354,11 @@ impl Link {
                 if kind == FrameKind::Proposal {
                     queue.drops = Drops::Continuing;
                 }
-                self.0.counters.lock().dropped_full += 1;
+                self.count_losses(1).dropped_full += 1;
                 return Err(Sent::Full);
             }
             Err(_) => {
-                self.0.counters.lock().dropped_large += 1;
+                self.count_losses(1).dropped_large += 1;
                 return Err(Sent::TooLarge);
             }
         };
@@ -466,6 +469,16 @@ impl Link {
             waiting: self.waiting(),
             sent: self.0.queue.lock().sent,
         }
+    }
+
+    pub(super) fn losses(&self) -> u64 {
+        self.0.losses.load(Ordering::Relaxed)
+    }
+
+    /// Returns the counters of all links, in which the caller counts the cause.
+    fn count_losses(&self, losses: u64) -> MutexGuard<'_, Counters> {
+        self.0.losses.fetch_add(losses, Ordering::Relaxed);
+        self.0.counters.lock()
     }
 
     pub(super) fn frames_per_write(&self) -> HistogramSnapshot {
@@ -625,7 +638,7 @@ impl Link {
         if dropped.frames > 0 {
             drop(queue);
             record_dropped(&dropped, FULL, recorder);
-            self.0.counters.lock().dropped_full += dropped.frames;
+            self.count_losses(dropped.frames).dropped_full += dropped.frames;
         }
         Ok(frames)
     }
@@ -703,7 +716,7 @@ impl Link {
     fn lost(&self) {
         let mut queue = self.0.queue.lock();
         queue.writing_bytes = 0;
-        let mut counters = self.0.counters.lock();
+        let mut counters = self.count_losses(1);
         counters.disconnects += 1;
         counters.lost += std::mem::take(&mut queue.writing_frames);
     }
@@ -719,7 +732,7 @@ impl Link {
 
     fn count_unconnected(&self, dropped: &Dropped, why: &'static str, recorder: &Recorder) {
         record_dropped(dropped, why, recorder);
-        self.0.counters.lock().dropped_unconnected += dropped.frames;
+        self.count_losses(dropped.frames).dropped_unconnected += dropped.frames;
     }
 }
 
@@ -834,6 +847,22 @@ mod tests {
             std::thread::yield_now();
         }
         assert_eq!(connect(), 0);
+    }
+
+    #[test]
+    fn a_link_counts_only_its_own_losses() {
+        let (counters, recorder) = (Arc::default(), Recorder::off(Clock::system()));
+        let [dead, healthy] = [2, 3].map(NodeId).map(|peer| {
+            let config = LinkConfig { peer, peer_bytes: 1 << 20, tombstone_grace: Duration::ZERO };
+            Link::new(config, Arc::clone(&counters))
+        });
+        dead.lost();
+        dead.back_off(&recorder);
+        let message = simpledynamo_protocol::message::Missed {}.into();
+        for link in [&dead, &healthy] {
+            link.send(&message, 0, Origin::default(), &recorder);
+        }
+        assert_eq!((dead.losses(), healthy.losses()), (2, 0));
     }
 
     #[test]

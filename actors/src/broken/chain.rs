@@ -1,12 +1,15 @@
 //! Negative controls for chain replication. They alter the messages and effects around a node's
 //! chain state machine, which itself is unchanged.
 
-use super::{Rule, is_broken, quorum::hide_values};
+use super::{
+    Rule, is_broken,
+    quorum::{hide_values, times_out},
+};
 use simpledynamo_protocol::{
     chain::{Chain, Rows},
     effect::{Effect, Effects, Write},
     message::{
-        Message,
+        Message, Records,
         chain::{Announce, Confirmed, Fitness, Forward, Present},
     },
     record::{Key, Record, stamp_of},
@@ -58,6 +61,12 @@ impl ChainTamper {
             {
                 return;
             }
+            Message::Collect(collect)
+                if is_broken(Rule::CopyKeepsTombstones)
+                    && stamp_of(rows(&collect.key).as_ref()) == Some(collect.stamp) =>
+            {
+                return out.push(Effect::Persist(Write::Remove(collect.key.clone())));
+            }
             Message::Acked(acked) => {
                 for (key, _) in &acked.entries {
                     self.before.remove(key);
@@ -106,6 +115,11 @@ impl ChainTamper {
                     let (range, epoch, rpc) = (confirm.range, confirm.config.epoch, confirm.rpc);
                     forged.push((*to, Confirmed { range, epoch, rpc }.into()));
                     continue;
+                }
+                Effect::Send { to, message } if times_out(message) => {
+                    if let Message::Fetch(probe) = message {
+                        forged.push((*to, Records { rpc: probe.rpc, records: Vec::new() }.into()));
+                    }
                 }
                 Effect::Send { to, message: Message::Survey(request) } => {
                     let (range, epoch, rpc) = (request.range, request.config.epoch, request.rpc);

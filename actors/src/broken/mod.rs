@@ -110,8 +110,8 @@ rules! {
     IntentsMarked,
     /// Garbage collection keeps draft pages while the key has a reservation. Disabled: it does not.
     DraftKept,
-    /// A joining chain member copies its missing pages before it is in sync. Disabled: it does not
-    /// wait for them.
+    /// A learner or a joining chain member copies its missing pages before it is in sync. Disabled:
+    /// it does not wait for them.
     WalkBeforeVote,
     /// A replica refuses prepares, accepts and listings whose stamp is from before its range's last
     /// change. Disabled: it answers them.
@@ -206,6 +206,22 @@ rules! {
     ResultsKept,
     /// Repeated suspicions cause ever rarer anti-entropy passes. Disabled: each causes one.
     PassesPaced,
+    /// A replica collects no tombstone where catch-up awaits records. Disabled: it does.
+    CopyKeepsTombstones,
+    /// A late reply of catch-up counts. Disabled: its request ends after a second.
+    LateRepliesCount,
+    /// A pass repeats only the ranges that lack a check. Disabled: a learner's pass repeats all.
+    ChecksKept,
+    /// A check counts only if it began after the node's last gap. Disabled: every check counts.
+    GapVoidsChecks,
+    /// A suspicion voids the checks if messages were dropped. Disabled: it never does.
+    LossesVoidChecks,
+    /// Any other suspicion voids no check. Disabled: each does.
+    SuspicionKeepsChecks,
+    /// Checks with a quorum make a voter ready. Disabled: it needs all replicas.
+    QuorumMakesReady,
+    /// A node has caught up only after checks with all replicas. Disabled: a quorum suffices.
+    CaughtUpNeedsAll,
     /// Writers slow down while a backlog grows. Disabled: they do not.
     WritersThrottled,
     /// An ordered pipeline has one operation in flight. Disabled: it has one on each key.
@@ -290,6 +306,12 @@ impl Rule {
             | Rule::LossGuarded
             | Rule::EndedRoundsWithdrawn
             | Rule::PassesPaced
+            | Rule::ChecksKept
+            | Rule::GapVoidsChecks
+            | Rule::LossesVoidChecks
+            | Rule::SuspicionKeepsChecks
+            | Rule::QuorumMakesReady
+            | Rule::CaughtUpNeedsAll
             | Rule::LearnerSilent => &[Replication::Quorum],
             Rule::ExactlyOnce
             | Rule::AnswerAfterSync
@@ -313,6 +335,9 @@ impl Rule {
             | Rule::ProbeBeforeSuspicion
             | Rule::ResultsKept
             | Rule::WritersThrottled
+            | Rule::CopyKeepsTombstones
+            | Rule::LateRepliesCount
+            | Rule::WalkBeforeVote
             | Rule::OneOperationInFlight
             | Rule::RefusedBehindUnknown
             | Rule::ReadsConfirmed
@@ -336,7 +361,6 @@ impl Rule {
             | Rule::HeadKeeps
             | Rule::JoinerCopies
             | Rule::SparedCounts
-            | Rule::WalkBeforeVote
             | Rule::RestartNeedsAllMembers
             | Rule::ForcedEpochSkips
             | Rule::HotSenderStays

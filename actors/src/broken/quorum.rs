@@ -5,7 +5,10 @@ use simpledynamo_protocol::{
     effect::{Effect, Effects},
     message::{AcceptIf, Listed, Message, Outcome, Request, Row, RpcId, State},
     record::{Key, Record, ballot::Ballot, stamp_of},
-    register::proposer::{CachedState, Config, Proposer},
+    register::{
+        catchup::SyncState,
+        proposer::{CachedState, Config, Proposer},
+    },
     ring::NodeId,
     time::Now,
 };
@@ -155,9 +158,25 @@ pub(crate) fn hide_values(listed: &mut Listed, short: bool) {
     }
 }
 
-/// Buffers the peers' lists of rows for one catch-up request, until both peers have answered.
+/// For the control `LateRepliesCount`: whether `message` is a probe, at which its request ends.
+pub(crate) fn times_out(message: &Message) -> bool {
+    is_broken(Rule::LateRepliesCount) && matches!(message, Message::Fetch(it) if it.keys.is_empty())
+}
+
+/// For the controls `QuorumMakesReady` and `CaughtUpNeedsAll`: one flag stands for the other.
+pub(crate) fn reported(state: SyncState) -> SyncState {
+    if is_broken(Rule::QuorumMakesReady) {
+        SyncState { caught_up_with_quorum: state.caught_up, ..state }
+    } else if is_broken(Rule::CaughtUpNeedsAll) {
+        SyncState { caught_up: state.caught_up_with_quorum, ..state }
+    } else {
+        state
+    }
+}
+
+/// Buffers the peers' lists of rows for each catch-up request, until both peers have answered.
 #[derive(Default)]
-pub(crate) struct Listings(BTreeMap<NodeId, Listed>);
+pub(crate) struct Listings(BTreeMap<RpcId, BTreeMap<NodeId, Listed>>);
 
 impl Listings {
     /// For the control `InstallChosen`: makes both peers appear to hold the newer of their two
@@ -171,20 +190,22 @@ impl Listings {
         if from == me || !is_broken(Rule::InstallChosen) {
             return vec![(from, listed)];
         }
-        self.0.retain(|_, other| other.rpc == listed.rpc);
-        self.0.insert(from, listed);
-        if self.0.len() < 2 {
+        let rpc = listed.rpc;
+        let mut answers = self.0.remove(&rpc).unwrap_or_default();
+        answers.insert(from, listed);
+        if answers.len() < 2 {
+            self.0.insert(rpc, answers);
             return Vec::new();
         }
         let mut rows: BTreeMap<Key, Row> = BTreeMap::new();
-        for row in self.0.values().flat_map(|listed| &listed.rows) {
+        for row in answers.values().flat_map(|listed| &listed.rows) {
             let newer = |other: &Row| other.stamp < row.stamp;
             if rows.get(&row.key).is_none_or(newer) {
                 rows.insert(row.key.clone(), row.clone());
             }
         }
         let larger: Vec<Row> = rows.into_values().collect();
-        let all = std::mem::take(&mut self.0).into_iter();
+        let all = answers.into_iter();
         all.map(|(node, listed)| (node, Listed { rows: larger.clone(), ..listed })).collect()
     }
 }

@@ -6,7 +6,7 @@
 //! changes to its listeners. Connection state plays no part.
 //!
 //! A node that answers again is sent [`Missed`], so that it starts anti-entropy immediately. It
-//! cannot otherwise know that it missed messages.
+//! cannot otherwise know that it missed messages. If none was lost, it gets [`Suspected`] instead.
 
 mod checks;
 mod log_filter;
@@ -22,7 +22,7 @@ use crate::{
 };
 use actix::{Actor, AsyncContext, Context, Handler, Recipient};
 use simpledynamo_protocol::{
-    message::{Alive, Missed, Probe, RpcId},
+    message::{Alive, Missed, Probe, RpcId, Suspected},
     node::suspicion::{LivenessChange, Suspicion},
     record::dedup::OpId,
     ring::{NodeId, Ring},
@@ -51,6 +51,8 @@ pub struct Detector {
     suspicion: Suspicion,
     rpc: RpcId,
     logs: HashMap<NodeId, LivenessLog>,
+    /// Each link's count of losses at its last [`Missed`].
+    reported_losses: HashMap<NodeId, u64>,
     subscribers: subscribers::Subscribers,
     checks: checks::Checks,
     last_tick: Time,
@@ -68,6 +70,7 @@ impl Detector {
             suspicion,
             rpc,
             logs: HashMap::new(),
+            reported_losses: HashMap::new(),
             subscribers: Default::default(),
             checks: Default::default(),
             last_tick: Time::default(),
@@ -80,6 +83,7 @@ impl Detector {
             return;
         }
         self.logs.retain(|node, _| self.ring.node(*node).is_some());
+        self.reported_losses.retain(|node, _| self.ring.node(*node).is_some());
         for node in
             self.suspicion.set_peers(self.ring.nodes().filter(|it| *it != self.deps.node.me))
         {
@@ -99,6 +103,15 @@ impl Detector {
         if let Some(change) = self.suspicion.heard(self.deps.node.clock.mono(), node) {
             self.publish(change, None);
         }
+    }
+
+    fn report_suspicion(&mut self, node: NodeId) {
+        let losses = self.deps.bridge.losses(node);
+        let has_lost = self.reported_losses.insert(node, losses).unwrap_or(0) != losses;
+        let has_lost = has_lost && !is_broken(Rule::LossesVoidChecks);
+        let is_missed = has_lost || is_broken(Rule::SuspicionKeepsChecks);
+        let message = if is_missed { Missed {}.into() } else { Suspected {}.into() };
+        self.deps.bridge.send(node, &message, Cause::NONE);
     }
 
     /// Logs a change and notifies the listeners. `because` is the operation that timed out.
@@ -129,7 +142,7 @@ impl Detector {
                     record.from(NodeId(0), FlowActor::Detector);
                     record.handling(u64::try_from(after.as_micros()).unwrap_or(u64::MAX));
                 });
-                self.deps.bridge.send(node, &Missed {}.into(), Cause::NONE);
+                self.report_suspicion(node);
                 (node, Liveness::Trusted)
             }
         };

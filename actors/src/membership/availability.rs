@@ -12,6 +12,7 @@ use crate::{
     common::peer_status::{PeerStatus, STATUS_INTERVAL},
     flow::Cause,
     messages::{Phase, WasDisconnected},
+    replica::anti_entropy::HadNoQuorum,
     settings::Replication,
 };
 use simpledynamo_protocol::{
@@ -93,6 +94,9 @@ impl Membership {
         let last = self.exchange.peers().of(from);
         let same_incarnation = |it: &PeerStatus| it.status.incarnation == condition.incarnation;
         if last.filter(same_incarnation).is_some_and(|last| last.heard.elapsed() >= SILENCE) {
+            if !self.unserved().is_empty() {
+                self.deps.anti_entropy.do_send(HadNoQuorum);
+            }
             self.note_absence();
         }
     }

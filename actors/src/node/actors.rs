@@ -226,6 +226,7 @@ impl Node {
             fatal: self.state.fatal.clone(),
             garbage_delay: self.state.garbage_delay,
             pace: std::cell::Cell::default(),
+            window: Default::default(),
         };
         let chain_ring = self.state.has_chains().then(|| deps.node.ring.get());
         let transactions = self.transactions(Initiator::Recovery);
@@ -392,6 +393,7 @@ impl Node {
         let sweep = Sweep::new(context.me, ring.clone(), ages, self.first_rpc(callers::SWEEP));
         let deps = AntiEntropyDeps {
             sweep_index: self.state.sweep_index.clone(),
+            shared: self.shared.clone(),
             node: self.context(),
             routers: self.addresses.submissions(),
             replica: self.addresses.replica.clone(),

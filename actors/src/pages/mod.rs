@@ -8,6 +8,7 @@
 //! | `walk_io.rs` | one walk's access to the store and to the other replicas |
 
 mod cache;
+mod copy_window;
 mod service;
 mod uncommitted;
 mod walk_io;

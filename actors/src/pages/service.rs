@@ -1,10 +1,12 @@
 //! Page service: the actor that fetches pages from a key's replicas, and answers their requests.
 //!
-//! No single replica need have all pages of a key, so a fetch asks one after another.
+//! No single replica need have all pages of a key, so a fetch asks one after another. A late
+//! answer still counts, because a slow link may deliver none in time.
 
 use super::PageCache;
 use crate::{
     bridge::BridgeSender,
+    broken::{Rule, is_broken},
     common::context::NodeContext,
     flow::Cause,
     messages::{FetchPages, FromNode, KeepPages},
@@ -13,9 +15,8 @@ use crate::{
 use actix::{Actor, Context, Handler, ResponseFuture};
 use simpledynamo_protocol::{
     message::{AskPages, Message, Pages, PinPages, RpcId},
-    pages::{FetchedPages, PageName, TreeNode},
-    record::Key,
-    ring::NodeId,
+    pages::{FetchedPages, TreeNode},
+    ring::{NodeId, map::Range},
 };
 use std::{
     cell::{Cell, RefCell},
@@ -25,8 +26,8 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::oneshot,
-    time::{Instant, timeout},
+    sync::mpsc,
+    time::{Instant, timeout_at},
 };
 
 /// The most pages that one request names, and the size at which its answer ends.
@@ -35,6 +36,9 @@ const ANSWER_BYTES: usize = 512 * 1024;
 
 /// A request for more pages is answered on a blocking thread, because they may be on the disk.
 const INLINE_NAMES_MAX: usize = 4;
+
+/// More than a range has replicas. A dropped answer is requested again.
+const UNREAD_ANSWERS_MAX: usize = 16;
 
 /// No page is prefetched into an answer of this size.
 const PREFETCH_BYTES: usize = 64 * 1024;
@@ -53,7 +57,7 @@ pub struct PageService(Rc<PageFetcher>);
 struct PageFetcher {
     deps: PageServiceDeps,
     rpc: Cell<RpcId>,
-    waiting: RefCell<BTreeMap<RpcId, oneshot::Sender<Pages>>>,
+    waiting: RefCell<BTreeMap<RpcId, mpsc::Sender<(NodeId, Pages)>>>,
     /// When each peer last failed to answer or lacked a page. Such peers are asked last.
     failed: RefCell<BTreeMap<NodeId, Instant>>,
 }
@@ -69,61 +73,66 @@ impl PageService {
 
 impl PageFetcher {
     /// Returns as soon as a replica has sent a requested page, or all have reported one as absent.
-    async fn fetch(
+    async fn fetch(&self, mut request: FetchPages) -> Option<FetchedPages> {
+        request.names.truncate(NAMES_MAX);
+        self.rpc.update(|rpc| RpcId { n: rpc.n + 1, ..rpc });
+        let rpc = self.rpc.get();
+        let (sender, mut answers) = mpsc::channel(UNREAD_ANSWERS_MAX);
+        self.waiting.borrow_mut().insert(rpc, sender);
+        let ring = self.deps.node.ring.get();
+        let range = ring.locate(&request.key);
+        let fetched = self.ask_in_turn(range, rpc, &request, &mut answers).await;
+        self.waiting.borrow_mut().remove(&rpc);
+        let FetchedPages { pages, absent } = fetched?;
+        // The former replicas of a range that has moved meanwhile prove no absence.
+        if pages.is_empty() && self.deps.node.ring.get().locate(&request.key).since != range.since {
+            return Box::pin(self.fetch(FetchPages { names: absent, ..request })).await;
+        }
+        Some(FetchedPages { pages, absent })
+    }
+
+    async fn ask_in_turn(
         &self,
-        FetchPages { key, mut names, prefetch }: FetchPages,
+        range: &Range,
+        rpc: RpcId,
+        FetchPages { key, names, prefetch }: &FetchPages,
+        answers: &mut mpsc::Receiver<(NodeId, Pages)>,
     ) -> Option<FetchedPages> {
-        let PageServiceDeps {
-            node: NodeContext { me, ring, peer_times, .. },
-            request_timeout,
-            deadline,
-            ..
-        } = &self.deps;
-        let round_trip = peer_times.slowest();
-        let ring = ring.get();
-        let mut peers: Vec<_> = ring.locate(&key).voters().filter(|peer| peer != me).collect();
+        let PageServiceDeps { node, request_timeout, deadline, bridge, .. } = &self.deps;
+        let mut peers: Vec<_> = range.voters().filter(|peer| *peer != node.me).collect();
         peers.sort_by_key(|peer| self.failed.borrow().get(peer).copied());
-        names.truncate(NAMES_MAX);
-        let (mut peers, mut timeouts, began) = (VecDeque::from(peers), 0, Instant::now());
-        while let Some(peer) = peers.pop_front() {
-            let wait = round_trip.timeout(*request_timeout) * (1 << (timeouts / 2).min(4));
-            match self.ask(peer, &key, (&names, prefetch), wait).await {
-                Some(Pages { pages, .. }) if !pages.is_empty() => {
-                    self.deps.node.metrics.pages.fetched.add(pages.len());
-                    return Some(FetchedPages { pages, absent: Vec::new() });
+        let mut peers = VecDeque::from(peers);
+        let mut names = names.clone();
+        let mut timeouts = 0;
+        let began = Instant::now();
+        while let Some(peer) = peers.front().copied() {
+            let request =
+                AskPages { rpc, key: key.clone(), names: names.clone(), prefetch: *prefetch };
+            bridge.send(peer, &request.into(), Cause::NONE);
+            let wait = node.peer_times.slowest().timeout(*request_timeout);
+            let until = Instant::now() + wait * (1 << (timeouts / 2).min(4));
+            while peers.contains(&peer)
+                && let Ok(Some((from, answer))) = timeout_at(until, answers.recv()).await
+            {
+                if !answer.pages.is_empty() {
+                    node.metrics.pages.fetched.add(answer.pages.len());
+                    return Some(FetchedPages { pages: answer.pages, absent: Vec::new() });
                 }
-                Some(Pages { absent, .. }) => names = absent,
-                None if began.elapsed() >= round_trip.deadline(*deadline) => return None,
-                None => {
-                    timeouts += 1;
-                    peers.push_back(peer);
+                let absent = BTreeSet::from_iter(answer.absent);
+                names.retain(|name| absent.contains(name));
+                peers.retain(|peer| *peer != from);
+            }
+            if peers.contains(&peer) {
+                let is_overdue = began.elapsed() >= node.peer_times.slowest().deadline(*deadline);
+                if is_overdue || is_broken(Rule::LateRepliesCount) {
+                    return None;
                 }
+                timeouts += 1;
+                peers.rotate_left(1);
             }
             self.failed.borrow_mut().insert(peer, Instant::now());
         }
-        // The former replicas of a range that has moved meanwhile prove no absence.
-        let has_moved = self.deps.node.ring.get().locate(&key).since != ring.locate(&key).since;
-        if has_moved {
-            return Box::pin(self.fetch(FetchPages { key, names, prefetch })).await;
-        }
         Some(FetchedPages { pages: Vec::new(), absent: names })
-    }
-
-    async fn ask(
-        &self,
-        peer: NodeId,
-        key: &Key,
-        (names, prefetch): (&[PageName], bool),
-        wait: Duration,
-    ) -> Option<Pages> {
-        self.rpc.update(|rpc| RpcId { n: rpc.n + 1, ..rpc });
-        let (rpc, (reply, answer)) = (self.rpc.get(), oneshot::channel());
-        self.waiting.borrow_mut().insert(rpc, reply);
-        let request = AskPages { rpc, key: key.clone(), names: names.to_vec(), prefetch };
-        self.deps.bridge.send(peer, &request.into(), Cause::NONE);
-        let answer = timeout(wait, answer).await;
-        self.waiting.borrow_mut().remove(&rpc);
-        answer.ok()?.ok()
     }
 }
 
@@ -203,9 +212,9 @@ impl Handler<FromNode> for PageService {
                 bridge.send(from, &answer(cache, request).into(), Cause::NONE);
             }
             Message::Pages(pages) => {
-                if let Some(reply) = self.0.waiting.borrow_mut().remove(&pages.rpc) {
+                if let Some(answers) = self.0.waiting.borrow().get(&pages.rpc) {
                     // The fetch may have been dropped.
-                    let _ = reply.send(pages);
+                    let _ = answers.try_send((from, pages));
                 }
             }
             Message::PinPages(PinPages { key, age }) => {

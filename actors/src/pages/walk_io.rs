@@ -1,5 +1,6 @@
 //! One walk's access to the local store, the writer and the other replicas.
 
+use super::copy_window::CopyWindow;
 use crate::{
     common::context::NodeContext,
     messages::{FetchPages, WritePages},
@@ -37,6 +38,7 @@ pub(crate) struct WalkDeps {
     /// The bytes that moves had copied at the last check, and the time at which `ring rate` allows
     /// that many.
     pub(crate) pace: Cell<Option<(u64, Instant)>>,
+    pub(crate) window: CopyWindow,
 }
 
 impl WalkDeps {
@@ -132,8 +134,11 @@ impl WalkIo for KeyWalk<'_> {
         if self.deps.space.measure().headroom > self.headroom_min {
             return None;
         }
-        let request = FetchPages { key: self.key.clone(), names, prefetch: false };
-        self.deps.fetch.send(request).await.ok()?
+        let fetch = async |names| {
+            let request = FetchPages { key: self.key.clone(), names, prefetch: false };
+            self.deps.fetch.send(request).await.ok()?
+        };
+        self.deps.window.run(&self.deps.node, names, fetch).await
     }
 
     async fn write(&self, write: PageWrite) -> Option<()> {

@@ -4,15 +4,15 @@
 //! every `PASS_EVERY`. Keys that need repair are rewritten through the router, at most
 //! [`REPAIRS_MAX`](simpledynamo_protocol::register::catchup::REPAIRS_MAX) at a time.
 //!
-//! A pass counts only once the [walker](super::PendingWalks) has also copied the missing pages.
+//! A check counts only once the [walker](super::PendingWalks) has also copied the missing pages.
 //!
 //! [`Progress`] has two flags. `in_sync` is for operators: it is cleared whenever anything
-//! may have been missed, until a later pass finds nothing missing. `caught_up` is for
+//! may have been missed, until later checks find nothing missing. `caught_up` is for
 //! `accept-loss`: only a stall, a partition or a nearly full disk clears it. That matters in a
 //! range without a quorum, where nodes suspect each other many times a second and are never in
-//! sync.
+//! sync. The readiness probe asks for even less: see [`SyncState`].
 
-use super::sweep_index::SharedSweepIndex;
+use super::{Shared, open_pages::OpenPagesGuard, sweep_index::SharedSweepIndex};
 use crate::{
     bridge::BridgeSender,
     broken::{Rule, is_broken},
@@ -20,13 +20,15 @@ use crate::{
     flow::{Actor as FlowActor, Cause, Event, Recorder, Route},
     messages::{
         Completed, Entry, Execute, Forget, FromNode, Install, LocalGet, Progress, Routers,
-        StartPass, Verdict, WasDisconnected,
+        StartPass, Verdict, WasDisconnected, WritePages,
     },
     replica::{PendingWalks, Replica},
     storage::space::DiskSpace,
     transaction::Transactions,
 };
-use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, Recipient};
+use actix::{
+    Actor, ActorFutureExt, Addr, AsyncContext, Context, Handler, Message, Recipient, WrapFuture,
+};
 use simpledynamo_data::dispatch::key_group::expiry_command;
 use simpledynamo_protocol::{
     command::Command,
@@ -35,7 +37,7 @@ use simpledynamo_protocol::{
     pages::schedule::Barrier,
     record::{Datum, Key},
     register::{
-        catchup::{self, CatchUp},
+        catchup::{self, CatchUp, Gap, SyncState},
         sweep::{self, Sweep},
     },
     ring::{NodeId, Ring},
@@ -43,9 +45,13 @@ use simpledynamo_protocol::{
 };
 use simpledynamo_protocol::{
     command::Reply,
-    message::{AskDigests, AskGrid, AskRows},
+    message::{AskDigests, AskGrid, AskRows, MessageKind, Suspected},
 };
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 use tokio::sync::oneshot;
 
 /// The interval between passes when nothing is known to be missing.
@@ -67,6 +73,12 @@ struct Repaired {
     ok: bool,
 }
 
+/// Membership → anti-entropy: the partition that the next [`WasDisconnected`] reports had left
+/// this node without a quorum.
+#[derive(Message, Debug)]
+#[rtype(result = "()")]
+pub(crate) struct HadNoQuorum;
+
 /// The end of a read of an expired key.
 #[derive(Message, Debug)]
 #[rtype(result = "()")]
@@ -84,6 +96,7 @@ pub struct AntiEntropyDeps {
     pub space: Arc<DiskSpace>,
     pub transactions: Transactions,
     pub walks: PendingWalks,
+    pub shared: Arc<Shared>,
     pub(crate) sweep_index: SharedSweepIndex,
 }
 
@@ -97,13 +110,6 @@ struct AntiEntropyLogs {
     learning: LogLimiter,
 }
 
-#[derive(Clone, Copy)]
-struct FinishedPass {
-    copied: u64,
-    repaired: u64,
-    pages: Barrier,
-}
-
 pub struct AntiEntropy {
     deps: AntiEntropyDeps,
     catch_up: CatchUp,
@@ -114,9 +120,9 @@ pub struct AntiEntropy {
     chains: bool,
     /// Whether membership has admitted the node.
     entered: bool,
-    learner: bool,
-    in_sync: bool,
-    caught_up: bool,
+    is_learning: bool,
+    /// The state in the last progress report.
+    state: SyncState,
     /// The disk is nearly full, so this node refuses values that it should store.
     short: bool,
     copied: u64,
@@ -126,12 +132,15 @@ pub struct AntiEntropy {
     last_pass: Time,
     /// Paces the passes that peers request, because each false suspicion requests one.
     requested: Pacer,
+    /// The messages that the replica had refused at the last suspicion.
+    refused: u64,
     last_report: Time,
     /// When the copied pages were last counted, and their number.
     pages_counted: (Time, u64),
     steps: Vec<catchup::Step>,
-    /// A pass that has copied all records, and waits for their pages.
-    finished: Option<FinishedPass>,
+    /// The pages for which `catch_up` waits.
+    awaited_pages: Option<Barrier>,
+    open_pages: OpenPagesGuard,
     logs: AntiEntropyLogs,
     #[cfg(feature = "broken-rules")]
     listings: crate::broken::Listings,
@@ -155,19 +164,20 @@ impl AntiEntropy {
             ring,
             chains,
             entered: false,
-            learner: false,
-            in_sync: false,
-            caught_up: false,
+            is_learning: false,
+            state: SyncState::default(),
             short: false,
             copied: 0,
             reported: 0,
             last_tick: now,
             last_pass: now,
             requested: Pacer::default(),
+            refused: 0,
             last_report: now,
             pages_counted: (now, 0),
             steps: Vec::new(),
-            finished: None,
+            awaited_pages: None,
+            open_pages: OpenPagesGuard::default(),
             logs: AntiEntropyLogs::default(),
             #[cfg(feature = "broken-rules")]
             listings: Default::default(),
@@ -196,7 +206,7 @@ impl AntiEntropy {
     /// Switches to the current ring map. Call it before any step of the state machines.
     fn refresh_ring(&mut self) {
         if self.deps.node.ring.refresh(&mut self.ring) {
-            self.catch_up.adopt(self.deps.node.clock.mono(), self.ring.clone(), &mut self.steps);
+            self.catch_up.adopt(self.ring.clone());
             let ring = self.ring.clone();
             #[cfg(feature = "broken-rules")]
             let ring = crate::broken::ring::for_sweep(ring);
@@ -214,22 +224,31 @@ impl AntiEntropy {
         self.catch_up.start(now, &mut self.steps);
     }
 
-    /// Marks the node as out of sync and requests a pass. `was_absent` also clears `caught_up`.
-    fn mark_out_of_sync(&mut self, was_absent: bool) {
+    /// Marks the node as out of sync, and requests a pass.
+    fn add_gap(&mut self, gap: Gap) {
         if self.chains || !self.entered {
             return;
         }
-        let before = (self.in_sync, self.caught_up);
-        self.in_sync = false;
-        self.caught_up &= !was_absent;
-        if before != (self.in_sync, self.caught_up) {
-            self.report_progress();
+        if !is_broken(Rule::GapVoidsChecks) {
+            self.catch_up.add_gap(gap);
         }
+        if gap == Gap::DroppedMessages { self.request_paced_pass() } else { self.start_pass() }
+    }
+
+    /// The peer has dropped nothing, but its backlog may have overflowed the writer's queue.
+    fn was_suspected(&mut self) {
+        let refused = self.deps.shared.refused.load(Ordering::Relaxed);
+        if std::mem::replace(&mut self.refused, refused) != refused {
+            self.add_gap(Gap::DroppedMessages);
+        } else if self.entered {
+            self.request_paced_pass();
+        }
+    }
+
+    fn request_paced_pass(&mut self) {
         let now = self.deps.node.clock.mono();
-        if !was_absent {
-            self.requested.request(now);
-        }
-        if was_absent || self.requested.take_due(now) || is_broken(Rule::PassesPaced) {
+        self.requested.request(now);
+        if self.requested.take_due(now) || is_broken(Rule::PassesPaced) {
             self.start_pass();
         }
     }
@@ -241,21 +260,63 @@ impl AntiEntropy {
         if std::mem::replace(&mut self.short, short) != short {
             self.catch_up.set_disk_full(short);
             self.deps.walks.schedule().set_disk_full(short);
-            self.mark_out_of_sync(true);
+            self.add_gap(Gap::Absence);
         }
     }
 
     fn apply_effects(&mut self, ctx: &mut Context<Self>) {
+        let had_wait = self.awaited_pages.is_some();
+        self.execute_steps(ctx);
+        if !had_wait && self.awaited_pages.is_some() {
+            self.check_pages();
+            self.execute_steps(ctx);
+        }
+        let now = self.deps.node.clock.mono();
+        if self.copied > self.reported && now.since(self.last_report) >= REPORT_EVERY {
+            self.last_report = now;
+            let copied = self.copied;
+            self.logs.progress.info(|| format!("catching up; records copied so far: {copied}"));
+            self.report_progress();
+        } else if self.state != self.catch_up.state() {
+            self.report_progress();
+        }
+    }
+
+    fn check_pages(&mut self) {
+        let has_pages = |barrier: &mut Barrier| self.deps.walks.has_passed(*barrier, |_| true);
+        if self.awaited_pages.take_if(has_pages).is_some() {
+            self.catch_up.pages_copied(self.deps.node.clock.mono(), &mut self.steps);
+        }
+    }
+
+    fn execute_steps(&mut self, ctx: &mut Context<Self>) {
+        // The records of these steps were requested under the earlier guard.
+        let guard = self.deps.shared.open_pages.guard(self.catch_up.open_pages());
+        let earlier_guard = std::mem::replace(&mut self.open_pages, guard);
         for step in std::mem::take(&mut self.steps) {
             match step {
+                #[cfg(feature = "broken-rules")]
+                catchup::Step::Send { to, message } if crate::broken::times_out(&message) => {
+                    self.catch_up.forget(self.deps.node.clock.mono(), to, &mut self.steps);
+                }
                 catchup::Step::Send { to, message } => self.send(to, message),
                 catchup::Step::Install { key, record } => {
                     self.copied += 1;
-                    // The pass may end before the writer has seen the record.
-                    if record.pages.is_some() {
-                        self.deps.walks.add_incomplete(&key);
-                    }
                     self.deps.replica.do_send(Install { key, record, is_transfer: false });
+                }
+                catchup::Step::Commit { id } => {
+                    let guard = earlier_guard.clone();
+                    let commit = self.deps.replica.send(WritePages::Flush).into_actor(self);
+                    ctx.spawn(commit.map(move |is_durable, actor, ctx| {
+                        drop(guard);
+                        // Any other result means that the node is stopping.
+                        if is_durable == Ok(true) {
+                            actor.refresh_ring();
+                            let now = actor.deps.node.clock.mono();
+                            actor.catch_up.committed(now, id, &mut actor.steps);
+                            actor.apply_effects(ctx);
+                        }
+                    }));
                 }
                 catchup::Step::Repair { key } => {
                     self.deps.node.metrics.repairs.increment();
@@ -264,25 +325,11 @@ impl AntiEntropy {
                         back.do_send(Repaired { key, ok: reply.is_some() })
                     });
                 }
-                catchup::Step::InSync { copied, repaired } => {
-                    // A learner needs only the pages of its first complete pass.
-                    if self.finished.is_none() || !self.learner {
-                        let pages = self.deps.walks.schedule().barrier();
-                        self.finished = Some(FinishedPass { copied, repaired, pages });
-                    }
+                catchup::Step::AwaitPages => {
+                    self.awaited_pages = Some(self.deps.walks.schedule().barrier());
                 }
+                catchup::Step::InSync { copied, repaired } => self.pass_finished(copied, repaired),
             }
-        }
-        let has_pages = |pass: &mut FinishedPass| self.deps.walks.has_passed(pass.pages, |_| true);
-        if let Some(FinishedPass { copied, repaired, .. }) = self.finished.take_if(has_pages) {
-            self.pass_finished(copied, repaired);
-        }
-        let now = self.deps.node.clock.mono();
-        if self.copied > self.reported && now.since(self.last_report) >= REPORT_EVERY {
-            self.last_report = now;
-            let copied = self.copied;
-            self.logs.progress.info(|| format!("catching up; records copied so far: {copied}"));
-            self.report_progress();
         }
     }
 
@@ -307,7 +354,7 @@ impl AntiEntropy {
     }
 
     fn pass_finished(&mut self, copied: u64, repaired: u64) {
-        if !self.caught_up || copied > 0 || repaired > 0 {
+        if !self.state.caught_up || copied > 0 || repaired > 0 {
             self.logs.in_sync.info(|| {
                 format!(
                     "in sync with the other replicas; records copied: {copied}, repaired: {repaired}"
@@ -319,21 +366,23 @@ impl AntiEntropy {
             record.from(NodeId(0), FlowActor::Sync);
             record.bytes(copied);
         });
-        // The node is up to date unless its disk is nearly full or another pass is scheduled, which
-        // happens if it missed something during this one.
-        let current =
-            self.catch_up.next_wake().is_none() && !self.requested.is_requested() && !self.short;
-        // A learner has now compared everything, and may vote.
-        self.caught_up |= current || self.learner;
-        self.in_sync = current;
-        self.learner = false;
-        self.report_progress();
+        if std::mem::take(&mut self.is_learning) {
+            // This report lets a learner vote, whatever it has missed since its checks began.
+            let progress = Progress { in_sync: false, caught_up: true, copied: self.copied };
+            self.deps.membership.do_send(progress);
+            self.report_progress();
+        }
     }
 
     fn report_progress(&mut self) {
-        let AntiEntropy { in_sync, caught_up, copied, .. } = *self;
-        self.reported = copied;
-        self.deps.membership.do_send(Progress { in_sync, caught_up, copied });
+        self.state = self.catch_up.state();
+        self.reported = self.copied;
+        let state = self.state;
+        #[cfg(feature = "broken-rules")]
+        let state = crate::broken::reported(state);
+        let SyncState { in_sync, caught_up, caught_up_with_quorum } = state;
+        self.deps.node.metrics.caught_up_with_quorum.set(caught_up_with_quorum.into());
+        self.deps.membership.do_send(Progress { in_sync, caught_up, copied: self.copied });
     }
 
     /// Executes a command through the router, and passes its reply to `then`.
@@ -362,17 +411,16 @@ impl AntiEntropy {
             let gap = gap.as_millis();
             let line = || format!("this process stalled for {gap} ms: comparing digests");
             self.logs.stalled.warn(line);
-            self.mark_out_of_sync(true);
+            self.add_gap(Gap::Absence);
         } else if !self.chains && now.mono.since(self.last_pass) >= PASS_EVERY {
-            if self.learner {
+            if self.is_learning {
                 self.logs.learning.warn(|| {
                     "still copying this node's lost data: both other replicas of each range must \
                      answer and vote; if they have lost data too, see `dynamo accept-loss`"
                         .to_owned()
                 });
             }
-            // Skip the periodic pass while one is running: starting it would mark the node as out
-            // of sync.
+            // The passes of a large store must not follow each other without a pause.
             if self.catch_up.is_busy() {
                 self.last_pass = now.mono;
             } else {
@@ -382,12 +430,14 @@ impl AntiEntropy {
         if self.requested.take_due(now.mono) {
             self.start_pass();
         }
-        if self.catch_up.next_wake().is_some_and(|at| at <= now.mono) {
-            self.catch_up.wake(now.mono, &mut self.steps);
+        if is_broken(Rule::ChecksKept) && self.is_learning && !self.catch_up.is_busy() {
+            self.catch_up.set_learner(true);
         }
+        self.catch_up.wake(now.mono, &mut self.steps);
+        self.check_pages();
         self.apply_effects(ctx);
         let mut steps = Vec::new();
-        if !self.learner && !self.deps.node.expirations.is_draining() {
+        if !self.is_learning && !self.deps.node.expirations.is_draining() {
             let mut index = self.deps.sweep_index.lock();
             self.sweep.wake(now, &mut index, &mut steps);
             let (expiries, tombstones) = self.sweep.lag(now, &index);
@@ -470,7 +520,7 @@ impl Handler<StartPass> for AntiEntropy {
         }
         self.refresh_ring();
         self.entered = true;
-        self.learner = start.learner && !self.chains;
+        self.is_learning = start.learner && !self.chains;
         self.catch_up.set_learner(start.learner);
         self.start_pass();
         self.apply_effects(ctx);
@@ -484,8 +534,17 @@ impl Handler<WasDisconnected> for AntiEntropy {
         if self.deps.recorder.intercept(FROM_MEMBERSHIP, &message, ctx) {
             return;
         }
-        self.mark_out_of_sync(true);
+        self.refresh_ring();
+        self.add_gap(Gap::Partition);
         self.apply_effects(ctx);
+    }
+}
+
+impl Handler<HadNoQuorum> for AntiEntropy {
+    type Result = ();
+
+    fn handle(&mut self, _: HadNoQuorum, _: &mut Context<Self>) {
+        self.catch_up.add_gap(Gap::Absence);
     }
 }
 
@@ -496,7 +555,8 @@ impl Handler<FromNode> for AntiEntropy {
         self.refresh_ring();
         let now = self.deps.node.clock.now();
         match message {
-            message::Message::Missed(_) => self.mark_out_of_sync(false),
+            message::Message::Missed(_) => self.add_gap(Gap::DroppedMessages),
+            message if message.tag() == Suspected::TAG => self.was_suspected(),
             message::Message::Listed(listed) if listed.rpc.caller == callers::SWEEP => {
                 let mut steps = Vec::new();
                 self.sweep.message(
@@ -526,6 +586,7 @@ impl Handler<Forget> for AntiEntropy {
     fn handle(&mut self, message: Forget, ctx: &mut Context<Self>) {
         self.deps.recorder.note_call(FROM_MEMBERSHIP, &message);
         let Forget(node) = message;
+        self.refresh_ring();
         self.catch_up.forget(self.deps.node.clock.mono(), node, &mut self.steps);
         self.apply_effects(ctx);
     }

@@ -12,6 +12,7 @@ use crate::{
 use actix::Addr;
 use simpledynamo_protocol::{
     message::{AskList, Listed},
+    register::catchup::CHECKS_MAX,
     ring::{NodeId, Ring},
 };
 use std::{
@@ -20,8 +21,8 @@ use std::{
     thread,
 };
 
-/// Each peer has at most one request, unless they time out.
-const QUEUED_MAX: usize = 64;
+/// Enough for the passes of 16 nodes.
+const QUEUED_MAX: usize = 16 * CHECKS_MAX;
 
 /// A request, with the writer's state when it was admitted.
 pub(super) struct Listing {
@@ -86,7 +87,7 @@ impl Lister {
         Ok(Lister(Some((queue, thread))))
     }
 
-    /// A full queue drops the request, whose sender then times out.
+    /// A full queue drops the request, whose sender then repeats it.
     pub(super) fn enqueue(&self, listing: Listing) {
         if let Some((queue, _)) = &self.0 {
             let _ = queue.try_send(listing);

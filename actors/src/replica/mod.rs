@@ -22,6 +22,7 @@ mod listing;
 mod loader;
 mod members;
 mod mover;
+mod open_pages;
 mod overlay;
 mod protocol;
 pub(crate) mod prune;
@@ -138,8 +139,8 @@ impl Replica {
     }
 
     /// Queues work that must not be lost, in order. If the queue is full, the work waits in
-    /// `overflow`, which stays small: anti-entropy fetches more only after a listing has passed the
-    /// same queue.
+    /// `overflow`, which stays small: anti-entropy fetches more only after its records have passed
+    /// the queue.
     fn enqueue_reliably(&mut self, work: Work) {
         self.overflow.push_back(work);
         self.drain_overflow();

@@ -100,12 +100,12 @@ impl Mover {
 
     /// Replaces the transfers by those that the current map requires.
     fn follow_map(&mut self, ctx: &mut Context<Self>) {
-        let (me, ring, now) = (self.deps.node.me, self.ring.clone(), self.deps.node.clock.mono());
+        let (me, ring) = (self.deps.node.me, self.ring.clone());
         #[cfg(feature = "broken-rules")]
         let ring = crate::broken::ring::for_mover(ring);
         self.transfers.retain(|_, it| ring.range(it.range).copy_epoch() == it.epoch);
         for transfer in self.transfers.values_mut() {
-            transfer.catch_up.adopt(now, ring.clone(), &mut Vec::new());
+            transfer.catch_up.adopt(ring.clone());
         }
         let takes_part = |range: &&Range| {
             range.joint().contains(&me) || range.newcomers().any(|node| node == me)
@@ -195,6 +195,7 @@ impl Mover {
                     replica.do_send(Install { key, record, is_transfer: true });
                 }
                 Step::Repair { key } => repairs.push(key),
+                Step::Commit { .. } | Step::AwaitPages => debug_assert!(false, "{step:?}"),
                 Step::InSync { copied, .. } => {
                     transfer.passes += 1;
                     let is_brief = matches!(transfer.stage, MoveStage::Running { since } if now.since(since) <= LITTLE.1);

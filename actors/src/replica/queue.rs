@@ -2,7 +2,7 @@
 //!
 //! Rejected work is returned to the caller, which refuses the request or retries later.
 
-use super::HoldRequest;
+use super::{HoldRequest, open_pages::OpenPages};
 use crate::{
     common::clock::Clock,
     flow::Cause,
@@ -146,8 +146,11 @@ pub struct Shared {
     pub last_commit: AtomicU64,
     pub queued: AtomicUsize,
     pub waiting: AtomicUsize,
+    /// Messages that the full queue has refused since the start.
+    pub(super) refused: AtomicU64,
     /// A hold that the writer begins after its current batch, ahead of the queued work.
     pub(super) hold: Mutex<Option<HoldRequest>>,
+    pub(super) open_pages: OpenPages,
 }
 
 pub(super) struct Queued {
@@ -201,7 +204,8 @@ impl Queue {
 
     /// Queues `work`, or returns it if the queue is full or closed.
     pub fn push(&self, work: Work) -> Result<(), Box<RejectedWork>> {
-        self.push_within(work, QUEUE_OPERATIONS - RESERVED)
+        let pushed = self.push_within(work, QUEUE_OPERATIONS - RESERVED);
+        pushed.inspect_err(|_| _ = self.shared.refused.fetch_add(1, Ordering::Relaxed))
     }
 
     /// Like [`Queue::push`], but may use the reserved slots.

@@ -489,6 +489,11 @@ impl Writer {
                 let _ = done.send(self.due.refill(&*self.store)?);
                 return Ok(());
             }
+            Work::Message { message: Message::Collect(request), .. }
+                if self.shared.open_pages.contain(&request.key) =>
+            {
+                return Ok(());
+            }
             // The second variant carries `AskRows`, `AskGrid` and `AskLists`.
             Work::Message {
                 from,

@@ -13,7 +13,7 @@ use simpledynamo_actors::{
 use simpledynamo_protocol::{
     checker::history::{Operation, Outcome},
     command::{Command, Condition, Expiry, Reply, TypedCommand},
-    message::{Accept, Accepted, Digests, Listed, Query, Request},
+    message::{Accept, Accepted, Digests, Query, Request},
     record::Key,
     ring::NodeId,
 };
@@ -637,8 +637,7 @@ fn few_coordinators_serve_many_keys_and_stop_when_idle() -> Result<(), Failure> 
     Ok(())
 }
 
-/// A node with a queued anti-entropy pass is assumed to have missed writes. If periodic passes
-/// queued up behind the long passes of a large store, the node would never count as in sync.
+/// If periodic passes queued up behind the long passes of a large store, they would never pause.
 #[test]
 #[ignore = "long tier"]
 fn no_periodic_pass_is_queued_behind_a_long_pass() -> Result<(), Failure> {
@@ -651,10 +650,8 @@ fn no_periodic_pass_is_queued_behind_a_long_pass() -> Result<(), Failure> {
         t.client("5554").set(&key.to_string(), "v")?;
     }
     t.advance(ms(5_000))?;
-    t.every_link(|link| {
-        // Two delays in a row must not reach the time-out, which would end the pass.
-        link.only::<Listed>().delay(ms(400)..ms(450));
-    });
+    // The pass waits for its commits.
+    t.disk(LATE).slow(ms(25_000)..ms(25_001));
     t.restart(LATE).keep_disk();
     t.advance(ms(5_000))?;
     let begun = passes(&mut t)?;

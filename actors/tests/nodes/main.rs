@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
 #![allow(clippy::print_stdout, reason = "statistics, shown with --nocapture")]
 
+#[path = "../fixtures/catch_up_scenes.rs"]
+mod catch_up_scenes;
 #[path = "../fixtures/delivery_scenes.rs"]
 mod delivery_scenes;
 #[path = "../fixtures/deploy_scenes.rs"]
@@ -20,6 +22,7 @@ mod versions;
 
 mod backup;
 mod batching;
+mod catch_up;
 mod chain;
 mod conditional_accepts;
 mod coordinator_reads;

@@ -2,7 +2,10 @@
 
 use simpledynamo_actors::{
     harness::{
-        Cluster, Config, Failure, Faults, Mix, RingChange, Sim, ms, seed_or,
+        Cluster, Config, Failure, Faults, Mix, RingChange, Sim,
+        events::on,
+        message::Records,
+        ms, seed_or,
         swarm::{Case, Figures},
     },
     messages::{CountKeys, CountKeysVerified},
@@ -339,8 +342,10 @@ fn a_verified_count_omits_the_deleted_keys_of_a_lagging_replica() -> Result<(), 
     }
     t.crash(5556);
     t.heal();
+    let catch_up = t.hold(on::<Records>().to(5556));
     t.restart(5556).keep_disk();
     t.until_serving()?;
+    t.advance(ms(100))?;
     let (estimate, verified) = t.inside(NodeId(5556), |node| async move {
         let estimate = node.count.send(CountKeys { ranges: None });
         let verified = node.count_verified.send(CountKeysVerified(CountKeys { ranges: None }));
@@ -348,6 +353,7 @@ fn a_verified_count_omits_the_deleted_keys_of_a_lagging_replica() -> Result<(), 
     })?;
     assert!(estimate[0].live > 7, "no replica lags");
     assert_eq!(verified[0].live, 7);
+    t.release(catch_up);
     Ok(())
 }
 

@@ -305,6 +305,9 @@ pub struct Metrics {
     /// Bytes of the records and pages that were copied for moving ranges.
     pub moved_bytes: Counter,
     pub passes: Counter,
+    /// 1 while the node has compared each range with a quorum since its last absence.
+    #[doc(hidden)]
+    pub caught_up_with_quorum: Gauge,
     pub listed_rows: Counter,
     /// Seconds by which the sweep is behind.
     pub expiry_lag: Gauge,

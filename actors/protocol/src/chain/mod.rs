@@ -447,7 +447,13 @@ impl Chain {
                     range.copy_message(&mut self.core, from, &message, io);
                 }
             }
-            Message::Collect(collect) => self.core.collect(&collect, io),
+            Message::Collect(collect) => {
+                let range = self.ranges.get(&self.core.settings.ring.range_of_key(&collect.key));
+                // The sweep repeats the collection.
+                if !range.is_some_and(RangeChain::awaits_records) {
+                    self.core.collect(&collect, io);
+                }
+            }
             Message::AskDigests(message::AskDigests { range, rpc })
             | Message::AskList(message::AskList { range, rpc, .. }) => {
                 if let Some(range) = self.ranges.get_mut(&range) {

@@ -20,6 +20,9 @@
 //! Digests locate the differences, as in [`crate::register::catchup`]. The source may lose its
 //! store during a pass. So every listing must come from a source that is still in sync, and every
 //! fetched record must be at least as new as it was listed.
+//!
+//! A reply may take long on a slow link. As with quorums, a late source therefore gets a *probe*, a
+//! fetch of no keys, and the pass fails only if the probe's reply comes first.
 
 use super::{ChainIo, Core, RangeChain};
 use crate::{
@@ -30,7 +33,7 @@ use crate::{
     },
     record::{Key, Record, ballot::Stamp, stamp_of},
     register::{
-        catchup::{DISK_FULL_RETRY_EVERY, LIST_ROWS, RPC_TIMEOUT},
+        catchup::{DISK_FULL_RETRY_EVERY, LIST_ROWS, PROBES_MAX, RPC_TIMEOUT},
         digest,
     },
     ring::{NodeId, RangeId},
@@ -78,6 +81,8 @@ pub(super) struct Transfer {
     rpc: RpcId,
     /// When the current stage times out or, while idle, when the next pass starts.
     until: Time,
+    /// The id of the probes for the current request, and their number.
+    probes: Option<(RpcId, u32)>,
     intervals: VecDeque<(u64, u64)>,
     wanted: BTreeMap<Key, Stamp>,
     changed: u64,
@@ -97,6 +102,7 @@ impl Transfer {
             source: NodeId(0),
             rpc: RpcId::default(),
             until: now,
+            probes: None,
             intervals: VecDeque::new(),
             wanted: BTreeMap::new(),
             changed: 0,
@@ -116,6 +122,7 @@ impl Transfer {
     fn schedule(&mut self, until: Time) {
         self.stage = TransferStage::Idle;
         self.until = until;
+        self.probes = None;
         self.intervals.clear();
         self.wanted.clear();
     }
@@ -165,8 +172,14 @@ impl RangeChain {
         if now < self.copy.until {
             return;
         }
-        if self.copy.stage != TransferStage::Idle {
-            return self.copy.schedule(now + RETRY_EVERY);
+        match self.copy.stage {
+            TransferStage::Idle => {}
+            TransferStage::Attaching | TransferStage::AwaitingPages { .. } => {
+                return self.give_up(now);
+            }
+            TransferStage::Digests { .. }
+            | TransferStage::Listing { .. }
+            | TransferStage::Fetching { .. } => return self.probe_source(core, io),
         }
         self.copy.until = now + RETRY_EVERY;
         let Some((kind, source)) = self.next_transfer(core) else { return };
@@ -174,7 +187,23 @@ impl RangeChain {
         (self.copy.kind, self.copy.source, self.copy.rpc) = (kind, source, rpc);
         (self.copy.changed, self.copy.skipped_values) = (0, false);
         self.copy.stage = TransferStage::Attaching;
+        self.copy.until = now + self.round_trip.timeout(RETRY_EVERY);
         io.send(source, Attach { range: self.id, config: self.state.config.clone(), rpc });
+    }
+
+    fn probe_source(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
+        let (rpc, count) = self.copy.probes.unwrap_or_else(|| (core.next_rpc(), 0));
+        if count == PROBES_MAX {
+            return self.give_up(io.now.mono);
+        }
+        self.copy.probes = Some((rpc, count + 1));
+        self.copy.until = io.now.mono + RPC_TIMEOUT;
+        io.send(self.copy.source, Fetch { rpc, keys: Vec::new() });
+    }
+
+    /// Whether a listed record may still arrive. It could restore a key whose tombstone is gone.
+    pub(super) fn awaits_records(&self) -> bool {
+        matches!(self.copy.stage, TransferStage::Listing { .. } | TransferStage::Fetching { .. })
     }
 
     /// Lets `from` start a state transfer, if this node is in sync and is the right source for it.
@@ -219,6 +248,7 @@ impl RangeChain {
     fn start_rpc(&mut self, core: &mut Core, now: Time) -> RpcId {
         self.copy.rpc = core.next_rpc();
         self.copy.until = now + RPC_TIMEOUT;
+        self.copy.probes = None;
         self.copy.rpc
     }
 
@@ -249,6 +279,9 @@ impl RangeChain {
                 if body.rpc == rpc && from == source =>
             {
                 self.on_records(core, body, io);
+            }
+            (_, Message::Records(body)) if self.copy.probes.is_some_and(|it| it.0 == body.rpc) => {
+                self.give_up(io.now.mono);
             }
             _ => {}
         }
@@ -402,6 +435,7 @@ impl RangeChain {
             return self.finish_pass(core, io);
         }
         self.copy.stage = TransferStage::AwaitingPages { since: io.now.mono };
+        self.copy.probes = None;
         (self.copy.rpc, self.copy.until) = (core.next_rpc(), io.now.mono + PAGES_TIMEOUT);
     }
 

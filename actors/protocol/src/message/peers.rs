@@ -26,6 +26,11 @@ pub struct Alive {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Missed {}
 
+/// Like [`Missed`], but the sender has dropped no message, so the node's checks stay valid. An
+/// older node skips it, and has only its periodic pass.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Suspected {}
+
 /// Tells a node that the sender's background work is behind, so that it throttles its writers. All
 /// nodes get it once a second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -335,6 +335,8 @@ messages! {
     92 Delegated: Client -> Client, ANY_ORDER;
     // The masters of Sentinel clients.
     93 Returns: Client -> Client, IN_ORDER;
+    // Suspicions without dropped messages.
+    94 Suspected: Detector -> Sync, IN_ORDER;
 }
 
 impl Message {

@@ -93,6 +93,8 @@ impl Fixture {
                         self.repaired.push(key.clone());
                         self.catch_up.repaired(self.now, &key, true, &mut out);
                     }
+                    Step::Commit { id } => self.catch_up.committed(self.now, id, &mut out),
+                    Step::AwaitPages => self.catch_up.pages_copied(self.now, &mut out),
                     Step::InSync { copied, repaired } => return Some((copied, repaired)),
                 }
                 steps.extend(std::mem::take(&mut out));

@@ -3,7 +3,7 @@
 
 use simpledynamo_protocol::{
     message::{AskDigests, Digests, Message},
-    register::catchup::{CatchUp, RPC_TIMEOUT, Step},
+    register::catchup::{CatchUp, Step},
     ring::{NodeId, Ring},
     time::Time,
 };
@@ -20,6 +20,9 @@ fn pass(learner: bool, votes: impl Fn(NodeId) -> bool) -> Vec<Step> {
     loop {
         let mut next = Vec::new();
         for step in &steps {
+            if *step == Step::AwaitPages {
+                catch_up.pages_copied(now, &mut next);
+            }
             if let Step::Send { to, message: Message::AskDigests(AskDigests { rpc, range }) } = step
             {
                 let answer = Digests {
@@ -51,20 +54,6 @@ fn a_voter_compares_only_with_voters() {
 fn a_learner_needs_both_peers_to_be_voters() {
     assert!(pass(true, |node| node != ME).last().is_some_and(is_in_sync));
     assert!(!pass(true, |node| node == NodeId(5556)).iter().any(is_in_sync));
-}
-
-#[test]
-fn a_silent_peer_is_not_taken_for_a_learner() {
-    let ring = Ring::new([5554, 5556, 5558].map(NodeId), 3);
-    let mut catch_up = CatchUp::new(ME, ring, false, Default::default());
-    let mut steps = Vec::new();
-    catch_up.start(Time(0), &mut steps);
-    let mut now = Time(0);
-    for _ in 0..10 {
-        now = now + RPC_TIMEOUT;
-        catch_up.wake(now, &mut steps);
-    }
-    assert!(!steps.iter().any(is_in_sync));
 }
 
 fn is_in_sync(step: &Step) -> bool {

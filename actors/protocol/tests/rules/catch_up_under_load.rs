@@ -32,7 +32,8 @@ fn listed(mut seed: u64, learner: bool, mut unvoted: u32) -> Vec<BTreeSet<usize>
     let mut catch_up = CatchUp::new(ME, ring.clone(), learner, Default::default());
     let (mut steps, mut heard, mut listed) = (Vec::new(), BTreeSet::new(), Vec::new());
     catch_up.start(Time(0), &mut steps);
-    while let Some(Step::Send { to, message }) = steps.pop() {
+    while let Some(step) = steps.pop() {
+        let Step::Send { to, message } = step else { continue };
         let answer = match message {
             Message::AskDigests(request) => {
                 let votes = to != AHEAD || unvoted == 0;
@@ -53,7 +54,9 @@ fn listed(mut seed: u64, learner: bool, mut unvoted: u32) -> Vec<BTreeSet<usize>
                 .into()
             }
             Message::AskList(request) => {
-                listed.push((request.range, bucket_of(&ring, request.range, request.from)));
+                let bucket = |prefix| bucket_of(&ring, request.range, prefix);
+                let buckets = bucket(request.from)..=bucket(request.to);
+                listed.extend(buckets.map(|bucket| (request.range, bucket)));
                 Listed {
                     rpc: request.rpc,
                     rows: Vec::new(),
@@ -99,11 +102,12 @@ fn buckets_that_differ_for_a_second_are_not_listed() {
     let (mut steps, mut listed, mut now) = (Vec::new(), BTreeSet::new(), Time(0));
     catch_up.start(now, &mut steps);
     while let Some(wake) = catch_up.next_wake() {
-        let Some(Step::Send { to, message }) = steps.pop() else {
+        let Some(step) = steps.pop() else {
             now = wake;
             catch_up.wake(now, &mut steps);
             continue;
         };
+        let Step::Send { to, message } = step else { continue };
         let (request, buckets) = match (message.extension(), message) {
             (Some(AskGrid(request)), _) => {
                 let buckets = grid_buckets(&ring, request.range);

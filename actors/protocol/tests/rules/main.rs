@@ -22,7 +22,7 @@ mod batch_limit;
 mod catalog;
 mod catch_up;
 mod catch_up_learners;
-mod catch_up_lost_store;
+mod catch_up_progress;
 mod catch_up_under_load;
 mod chain_admission;
 mod chain_handover;

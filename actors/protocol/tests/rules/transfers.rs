@@ -51,7 +51,10 @@ fn decision_with_crash(
     transfer.start(now, &mut steps);
     for _ in 0..1_000 {
         let (to, message) = match steps.pop() {
-            Some(Step::Send { message: Message::Fetch(_), .. }) => return Action::Fetch,
+            // A fetch of no keys is a probe.
+            Some(Step::Send { message: Message::Fetch(fetch), .. }) if !fetch.keys.is_empty() => {
+                return Action::Fetch;
+            }
             Some(Step::Send { to, message }) => (to, message),
             Some(Step::Repair { .. }) => return Action::Repair,
             Some(_) => return Action::Finish,

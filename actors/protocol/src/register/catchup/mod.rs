@@ -1,8 +1,8 @@
 //! Anti-entropy (catch-up): copies the chosen records that a replica lacks from the other replicas.
 //!
-//! A *pass* runs at startup, after missed messages, and periodically. For each of its ranges, the
-//! node compares [digests](digest) with the two other replicas, lists the buckets that differ, and
-//! decides for each key:
+//! A *pass* runs at startup, after missed messages, and periodically. It *checks* several ranges at
+//! once: the node compares [digests](super::digest) with the two other replicas, lists the buckets
+//! that differ, and decides for each key:
 //!
 //! - If both others hold the same stamp, that state is **chosen**. The node
 //!   [installs](super::acceptor::Acceptor::install) it if its own is older, regardless of promises.
@@ -15,79 +15,67 @@
 //! ballot 9 to coordinator X, and C then copies (7, v6), which only B holds. A reader finds v6 at B
 //! and C, and returns it. X then uses its promises to choose (9, v6'), which does not contain v6.
 //!
-//! Under load many buckets differ only because of writes in flight. So a voter compares the digests
-//! of a large range several times, and lists only the buckets that differed **every** time.
-//! Replicas collect a tombstone a second apart, so it also pauses while many buckets differ.
-//!
 //! A **learner** needs responses from both others, and repairs every key on which they differ. Both
 //! then hold everything that was chosen with its forgotten votes, so it may vote again. It also
 //! repairs every key that only it holds, because that key may have been deleted and its tombstone
 //! collected. The repair writes a new tombstone, which supersedes the learner's record.
 //!
-//! A complete pass leaves the node *in sync*: it holds everything that the others held when the
-//! pass began, or newer states. Later writes reach it as accepts. If it refuses their ballot, the
-//! owner's next ballot delivers them. A voter ignores learners, because they copy from it.
+//! After a complete check, the node holds everything that the others held when the check began, or
+//! newer states. Later writes reach it as accepts. If it refuses their ballot, the owner's next
+//! ballot delivers them. A voter ignores learners, because they copy from it. The node remembers
+//! when each range's last check began, and repeats only the ranges whose check is too old.
 //!
-//! While the disk is nearly full, only tombstones are copied. Skipping makes a pass incomplete.
+//! A fetched record may arrive at any time. The node must therefore collect no tombstone in its
+//! [open pages](CatchUp::open_pages), or the record could restore a deleted key.
+//!
+//! While the disk is nearly full, only tombstones are copied. Skipping makes a check incomplete.
 //!
 //! A **transfer** is a pass over one moving range, and needs only a majority of the old replicas.
 //! While the range is copied, it installs the chosen records and skips the rest. In the joint phase
 //! it also repairs, until the node has the newest record of each key that this majority has listed.
 
+mod check;
+mod comparison;
 mod reconcile;
+mod requests;
+mod times;
 
-use super::digest;
+pub use comparison::GRID_RANGE;
+pub use requests::{PROBES_MAX, RPC_TIMEOUT};
+pub use times::{Gap, SyncState};
+
 use crate::{
-    message::{AskDigests, AskGrid, AskList, Digests, Fetch, Listed, Message, Records, Row, RpcId},
-    record::{Key, Record, ballot::Stamp},
+    message::{Message, RpcId},
+    overload::transfer_window::TransferWindow,
+    record::{Key, Record},
     ring::{
         NodeId, RangeId, Ring,
-        map::{MovePhase, RATED_ROW_BYTES_MIN, Range},
+        map::{MovePhase, Range},
         quorum::Quorum,
     },
     time::Time,
 };
-use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
-    time::Duration,
-};
+use check::{RangeCheck, Room};
+use requests::{Replicas, Request};
+use std::{collections::VecDeque, time::Duration};
+use times::{CheckTimes, Moment};
 
-/// Rows per listing: about 64 KiB per message.
+/// The rows of a listing, unless the window has room for more.
 pub const LIST_ROWS: u32 = 512;
 
-/// From this many rows on, a range's digests are compared repeatedly. In a smaller range, listing a
-/// bucket is cheaper than fetching the digests again.
-const LARGE_RANGE: u64 = 32 * digest::BUCKETS as u64;
-
-/// From this many rows on, a range that differs is compared again in the finer buckets of the grid.
-pub const GRID_RANGE: u64 = 128 * digest::BUCKETS as u64;
-/// Differing buckets are listed once this many comparisons in a row have not reduced their number.
-const FRUITLESS_COMPARISONS: u32 = 3;
-
-/// From this many differing buckets of the grid on, they are compared again after a pause.
-const MANY_BUCKETS: usize = 32;
-/// That pause is longer than the time between two batches of the [sweep](super::sweep).
-const COMPARISON_PAUSE: Duration = Duration::from_millis(1_200);
-
-/// Limit on digest comparisons per check of a range.
-const COMPARISONS_MAX: u32 = 32;
+/// Limit on the ranges that are checked at once.
+pub const CHECKS_MAX: usize = 16;
 
 /// Limit on concurrent repairs, so that they do not crowd out clients.
 pub const REPAIRS_MAX: usize = 16;
 
-/// Timeout of a request for digests, a listing or records.
-pub const RPC_TIMEOUT: Duration = Duration::from_millis(1_000);
-
-/// Pause before an incomplete pass is retried.
+/// Pause before incomplete checks are repeated.
 pub const RETRY_EVERY: Duration = Duration::from_millis(1_000);
 
 /// Pause between passes while the disk is nearly full, when each pass skips the same values.
 pub const DISK_FULL_RETRY_EVERY: Duration = Duration::from_secs(30);
 
-/// The rows per fetch while a range is copied. Clients wait behind the commit of each fetch.
-const TRANSFER_ROWS: usize = 128;
-
-/// How long a transfer waits for the last digests, and before it repeats a check or a pass.
+/// How long a transfer waits for the last digests, and before it repeats a round or a check.
 const TRANSFER_PAUSE: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,142 +84,155 @@ pub enum Step {
     Send { to: NodeId, message: Message },
     /// Store a chosen record.
     Install { key: Key, record: Record },
+    /// Call [`CatchUp::committed`] once the records of the earlier steps are stored. Their page
+    /// stays open until then. A transfer has no such step.
+    Commit { id: RpcId },
     /// Send the key's coordinator a [`Command::Rewrite`](crate::command::Command::Rewrite), and
     /// then call [`CatchUp::repaired`].
     Repair { key: Key },
-    /// The pass is complete: the node is in sync, and a learner may now vote.
+    /// Call [`CatchUp::pages_copied`] once the replica has the pages of large collections that it
+    /// lacks now. A transfer has no such step.
+    AwaitPages,
+    /// Every range has a later complete check than at the last such step. A learner may now vote.
     InSync { copied: u64, repaired: u64 },
 }
 
+/// The state that all checks share.
 #[derive(Clone, Debug)]
-enum CatchUpStage {
-    Idle,
-    Digests { rpc: RpcId, answers: BTreeMap<NodeId, Digests>, learners: BTreeSet<NodeId> },
-    Pausing,
-    Listing { rpc: RpcId, to: u64, answers: BTreeMap<NodeId, Listed> },
-    Copying { rpc: RpcId, from: Option<NodeId>, next: Option<u64>, to: u64 },
-}
-
-#[derive(Clone, Debug)]
-pub struct CatchUp {
+struct Context {
     me: NodeId,
     ring: Ring,
     learner: bool,
     /// The phase of the range's move, if this is a transfer.
     transfer: Option<MovePhase>,
-    /// The range of a transfer.
-    only: Option<RangeId>,
-    /// The time before which the rate limit allows no further request for rows.
-    throttled_until: Time,
-    rpc: RpcId,
-    /// Ranges that remain in this pass, starting with the current one.
-    ranges: VecDeque<RangeId>,
-    stage: CatchUpStage,
-    until: Time,
-    /// Replicas that take part in the current range, including this node.
-    participants: Vec<NodeId>,
-    /// Buckets whose digests differed in every comparison since this check of the range began.
-    differing: Vec<usize>,
-    /// Whether those are buckets of the grid, in a ring that is not split.
-    uses_grid: bool,
-    /// Whether a request for the grid has timed out in this pass, as it does at older versions.
-    lacks_grid: bool,
-    /// Consecutive comparisons that have not shrunk `differing`.
-    fruitless: u32,
-    comparisons: u32,
-    /// The length of `differing` at the last pause. Another pause follows only if it has halved.
-    differing_at_pause: usize,
-    intervals: VecDeque<(u64, u64)>,
-    /// Records still to fetch, by source.
-    wanted: BTreeMap<NodeId, BTreeMap<Key, Stamp>>,
-    to_repair: VecDeque<Key>,
-    repairing: BTreeSet<Key>,
-    /// Keys in which this replica was behind at the previous check of the range, each with the
-    /// ballot and version to reach. The first check fixes that target, so that continuing writes
-    /// cannot prolong the pass.
-    missing: BTreeMap<Key, Stamp>,
-    still_missing: BTreeMap<Key, Stamp>,
-    checks: u32,
-    complete: bool,
-    /// The replicas that have timed out in this pass. A split ring has hundreds of ranges, so its pass
-    /// does not wait long for them again.
-    silent: BTreeSet<NodeId>,
-    rerun: bool,
-    copied: u64,
-    repaired: u64,
     /// Whether values are skipped, because the disk is nearly full.
     disk_full: bool,
+    /// Whether a request for the grid was lost in this pass, as it is at older versions.
+    lacks_grid: bool,
+    replicas: Replicas,
+    window: TransferWindow,
+    /// The time before which the rate limit allows no further request for rows.
+    throttled_until: Time,
+    copied: u64,
+    repaired: u64,
+}
+
+impl Context {
+    /// The nodes whose rows are compared.
+    fn compared(&self, range: RangeId) -> impl Iterator<Item = NodeId> {
+        let range = self.ring.range(range);
+        range.voters().chain(Some(self.me).filter(|me| !range.is_voter(*me)))
+    }
+
+    /// The time from which a request may be sent.
+    fn earliest(&self, is_for_rows: bool, not_before: Time) -> Time {
+        if is_for_rows { not_before.max(self.throttled_until) } else { not_before }
+    }
+
+    /// Returns whether this is the first reply of `from`. The last reply adjusts the window.
+    fn take_reply(&mut self, now: Time, from: NodeId, request: &mut Request) -> bool {
+        let is_first = request.take_reply(now, from, &mut self.replicas);
+        if is_first && request.awaited.is_empty() {
+            let round_trip = self.replicas.round_trip(from);
+            self.window.add_reply(now, request.first_sent, round_trip, request.bytes);
+        }
+        is_first
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Pass {
+    Idle,
+    Scheduled(Time),
+    /// The pass checks the ranges whose last complete check began before this time.
+    Running(Moment),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PageWait {
+    None,
+    Running,
+    /// Another pass has ended since the wait began.
+    Outdated,
+}
+
+#[derive(Clone, Debug)]
+pub struct CatchUp {
+    cx: Context,
+    /// The range of a transfer.
+    only: Option<RangeId>,
+    times: CheckTimes,
+    /// The last request for a pass.
+    requested: Moment,
+    pass: Pass,
+    /// The ranges that the running pass has yet to check.
+    queue: VecDeque<RangeId>,
+    checks: Vec<RangeCheck>,
+    page_wait: PageWait,
+    /// The time of the last call.
+    now: Time,
 }
 
 impl CatchUp {
     /// `rpc` is the first RPC id. Its incarnation and caller id must never have been used together.
     #[must_use]
     pub fn new(me: NodeId, ring: Ring, learner: bool, rpc: RpcId) -> CatchUp {
-        CatchUp {
+        let cx = Context {
             me,
             ring,
             learner,
             transfer: None,
-            only: None,
-            throttled_until: Time::default(),
-            rpc,
-            ranges: VecDeque::new(),
-            stage: CatchUpStage::Idle,
-            until: Time::default(),
-            participants: Vec::new(),
-            differing: Vec::new(),
-            uses_grid: false,
+            disk_full: false,
             lacks_grid: false,
-            fruitless: 0,
-            comparisons: 0,
-            differing_at_pause: usize::MAX,
-            intervals: VecDeque::new(),
-            wanted: BTreeMap::new(),
-            to_repair: VecDeque::new(),
-            repairing: BTreeSet::new(),
-            missing: BTreeMap::new(),
-            still_missing: BTreeMap::new(),
-            checks: 0,
-            complete: true,
-            silent: BTreeSet::new(),
-            rerun: false,
+            replicas: Replicas::new(rpc),
+            window: TransferWindow::default(),
+            throttled_until: Time::default(),
             copied: 0,
             repaired: 0,
-            disk_full: false,
+        };
+        CatchUp {
+            cx,
+            only: None,
+            times: CheckTimes::new(),
+            requested: Moment::default(),
+            pass: Pass::Idle,
+            queue: VecDeque::new(),
+            checks: Vec::new(),
+            page_wait: PageWait::None,
+            now: Time::default(),
         }
     }
 
     /// Creates the transfer of a range that moves to this node, or of which it stays a replica.
     #[must_use]
     pub fn transfer(me: NodeId, ring: Ring, range: RangeId, rpc: RpcId) -> CatchUp {
-        let transfer = ring.range(range).phase();
-        CatchUp { transfer, only: Some(range), ..CatchUp::new(me, ring, false, rpc) }
+        let mut transfer = CatchUp { only: Some(range), ..CatchUp::new(me, ring, false, rpc) };
+        transfer.cx.transfer = transfer.cx.ring.range(range).phase();
+        transfer
     }
 
-    /// Switches to a newer ring map. A running pass checks the ranges again whose quorums have
-    /// changed. A transfer must be dropped instead if its range has changed.
-    pub fn adopt(&mut self, now: Time, ring: Ring, out: &mut Vec<Step>) {
-        let old = std::mem::replace(&mut self.ring, ring);
-        if old.map().rate < self.ring.map().rate && now < self.throttled_until {
-            if matches!(self.stage, CatchUpStage::Copying { from: None, .. }) {
-                self.until = now;
-            }
-            self.throttled_until = now;
+    /// Switches to a newer ring map, and forgets the checks of the ranges whose quorums have
+    /// changed. A transfer must be dropped instead if its range has changed. Call
+    /// [`CatchUp::wake`] afterwards.
+    pub fn adopt(&mut self, ring: Ring) {
+        let old = std::mem::replace(&mut self.cx.ring, ring.clone());
+        if old.map().rate < ring.map().rate {
+            self.cx.throttled_until = Time::default();
         }
-        let Some(current) = self.ranges.front().copied().filter(|_| self.only.is_none()) else {
+        if self.only.is_some() {
             return;
-        };
+        }
         let has_changed = |id: &RangeId| {
-            let (old, new) = (old.range(*id), self.ring.range(*id));
-            old.replicas.is_empty() || old.since != new.since
+            let (old, new) = (old.range(*id), ring.range(*id));
+            old.replicas.is_empty() || new.replicas.is_empty() || old.since != new.since
         };
-        let is_interrupted = has_changed(&current);
-        let changed: Vec<_> = self.own_ranges().into_iter().filter(has_changed).collect();
-        self.ranges.retain(|id| !has_changed(id));
-        self.ranges.extend(changed);
-        if is_interrupted {
-            self.reset_range();
-            self.start_range(now, out);
+        self.cx.replicas.retain(|node| ring.node(node).is_some());
+        self.times.forget(has_changed);
+        self.checks.retain(|check| !has_changed(&check.range));
+        self.queue.retain(|id| !has_changed(id));
+        if self.is_busy() {
+            let changed = self.own_ranges().into_iter().filter(has_changed);
+            self.queue.extend(changed);
         }
     }
 
@@ -240,441 +241,246 @@ impl CatchUp {
         if let Some(range) = self.only {
             return vec![range];
         }
-        let mut ranges = self.ring.ranges_of(self.me);
-        let has_joined = |range: &&Range| {
-            self.learner && range.is_voter(self.me) && !range.replicas.contains(&self.me)
-        };
-        ranges.extend(self.ring.map().ranges.iter().filter(has_joined).map(|range| range.id));
+        let Context { me, ring, learner, .. } = &self.cx;
+        let mut ranges = ring.ranges_of(*me);
+        let has_joined =
+            |range: &&Range| *learner && range.is_voter(*me) && !range.replicas.contains(me);
+        ranges.extend(ring.map().ranges.iter().filter(has_joined).map(|range| range.id));
         ranges
     }
 
-    /// The entry of the current range.
-    fn range(&self) -> &Range {
-        self.ring.range(self.ranges.front().copied().unwrap_or_default())
-    }
-
-    /// The nodes whose rows are compared.
-    fn compared(&self) -> impl Iterator<Item = NodeId> {
-        let own = Some(self.me).filter(|me| !self.range().is_voter(*me));
-        self.range().voters().chain(own)
-    }
-
     pub fn set_disk_full(&mut self, disk_full: bool) {
-        self.disk_full = disk_full;
+        self.cx.disk_full = disk_full;
     }
 
+    /// Call it before the first pass. A voter's check proves too little for a learner.
     pub fn set_learner(&mut self, learner: bool) {
-        self.learner = learner;
+        debug_assert!(!self.is_busy());
+        self.times.forget(|_| true);
+        self.cx.learner = learner;
+    }
+
+    /// Notes that the node may have missed writes. The caller decides when the next pass starts.
+    pub fn add_gap(&mut self, gap: Gap) {
+        self.times.add_gap(gap);
+    }
+
+    /// A node whose disk is nearly full refuses values that it should store, so no check counts.
+    #[must_use]
+    pub fn state(&self) -> SyncState {
+        if self.cx.disk_full { SyncState::default() } else { self.times.state() }
+    }
+
+    /// The intervals of ring positions in which listed records may still be installed. No tombstone
+    /// in them may be collected, from before the steps of the last call are executed.
+    pub fn open_pages(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.checks.iter().filter_map(|check| check.page)
     }
 
     /// Starts a pass over all ranges. If one is in progress, another will follow it.
     pub fn start(&mut self, now: Time, out: &mut Vec<Step>) {
-        if !matches!(self.stage, CatchUpStage::Idle) || !self.ranges.is_empty() {
-            self.rerun = true;
-            return;
+        self.requested = self.times.advance();
+        if !self.is_busy() {
+            self.pass = Pass::Scheduled(now);
         }
-        self.rerun = false;
-        self.complete = true;
-        self.silent.clear();
-        self.lacks_grid = false;
-        self.ranges = self.own_ranges().into();
-        (self.copied, self.repaired) = (0, 0);
-        self.start_range(now, out);
+        self.wake(now, out);
     }
 
     #[must_use]
     pub fn is_busy(&self) -> bool {
-        !self.ranges.is_empty()
+        matches!(self.pass, Pass::Running(_))
     }
 
     #[must_use]
     pub fn next_wake(&self) -> Option<Time> {
-        (self.is_busy() || self.rerun).then_some(self.until)
+        let scheduled = match self.pass {
+            Pass::Idle => return None,
+            Pass::Scheduled(at) => Some(at),
+            Pass::Running(_) => None,
+        };
+        let checks = self.checks.iter().filter_map(|check| check.next_wake(&self.cx, self.now));
+        checks.chain(scheduled).chain(self.cx.replicas.next_probe()).min()
     }
 
-    /// Handles timeouts. Call at or after [`CatchUp::next_wake`].
+    /// Handles timeouts, and starts the work that has become possible. Extra calls are harmless.
     pub fn wake(&mut self, now: Time, out: &mut Vec<Step>) {
-        if now < self.until {
-            return;
+        self.now = now;
+        if matches!(self.pass, Pass::Scheduled(at) if at <= now) {
+            self.cx.lacks_grid = false;
+            self.queue = self.outdated_ranges().into();
+            self.pass = Pass::Running(self.due());
         }
-        match &self.stage {
-            CatchUpStage::Idle if self.is_busy() => self.start_range(now, out),
-            CatchUpStage::Idle if self.rerun => self.start(now, out),
-            CatchUpStage::Idle => {}
-            CatchUpStage::Pausing => self.ask_digests(now, self.range().id, out),
-            CatchUpStage::Digests { .. } if self.uses_grid => {
-                self.lacks_grid = true;
-                self.start_range(now, out);
-            }
-            CatchUpStage::Digests { answers, .. } if self.transfer.is_some() => {
-                if self.may_transfer(answers) {
-                    self.compare(now, out);
-                } else {
-                    self.give_up_range(now, out);
-                }
-            }
-            CatchUpStage::Digests { answers, .. } => {
-                let others = answers.keys().filter(|from| **from != self.me).count();
-                if self.ring.is_split() {
-                    let silent: Vec<_> =
-                        self.compared().filter(|it| !answers.contains_key(it)).collect();
-                    self.silent.extend(silent);
-                }
-                if !self.learner && others > 0 && answers.contains_key(&self.me) {
-                    self.complete = false;
-                    self.compare(now, out);
-                } else {
-                    self.give_up_range(now, out);
-                }
-            }
-            CatchUpStage::Listing { .. } => self.give_up_range(now, out),
-            // The rate limit has delayed the next request, or only key rewrites are pending. They
-            // have their own deadlines, so keep waiting.
-            CatchUpStage::Copying { from: None, .. } => self.advance(now, out),
-            CatchUpStage::Copying { .. } => self.give_up_range(now, out),
+        self.cx.replicas.send_probes(now, out);
+        self.checks.iter_mut().for_each(|check| check.wake(&mut self.cx, now, out));
+        self.cx.replicas.send_probes(now, out);
+        let Pass::Running(due) = self.pass else { return };
+        for check in self.checks.extract_if(.., |check| check.has_ended()) {
+            self.times.add_check(check.range, check.began, check.coverage);
+        }
+        self.start_repairs(out);
+        self.send_requests(now, out);
+        if self.checks.is_empty() {
+            debug_assert!(self.queue.is_empty());
+            self.end_pass(now, due, out);
         }
     }
 
     pub fn message(&mut self, now: Time, from: NodeId, message: Message, out: &mut Vec<Step>) {
-        match (&mut self.stage, message) {
-            (CatchUpStage::Digests { rpc, answers, learners }, Message::Digests(body))
-                if *rpc == body.rpc =>
-            {
-                // A peer that does not vote may have lost data, so its digests are ignored.
-                if body.votes || from == self.me {
-                    answers.insert(from, body);
-                } else {
-                    learners.insert(from);
-                }
-                self.check_digests(now, out);
-            }
-            (CatchUpStage::Listing { rpc, answers, .. }, Message::Listed(body))
-                if *rpc == body.rpc =>
-            {
-                if !body.votes && from != self.me {
-                    return self.give_up_range(now, out);
-                }
-                answers.insert(from, body);
-                if answers.len() == self.participants.len() {
-                    self.merge(now, out);
-                }
-            }
-            (CatchUpStage::Copying { rpc, from: source, .. }, Message::Records(body))
-                if *rpc == body.rpc && *source == Some(from) =>
-            {
-                self.copy(now, from, body, out);
-            }
-            _ => {}
+        let id = match &message {
+            Message::Digests(body) => body.rpc,
+            Message::Listed(body) => body.rpc,
+            Message::Records(body) => body.rpc,
+            _ => return,
+        };
+        self.cx.replicas.heard(from, &message);
+        if let Some(check) = self.checks.iter_mut().find(|check| check.awaits(id)) {
+            check.reply(&mut self.cx, now, from, message, out);
         }
+        self.wake(now, out);
     }
 
-    /// Compares the digests once all have arrived. A transfer does not wait long for a minority,
-    /// which may be the dead node that is being removed.
-    fn check_digests(&mut self, now: Time, out: &mut Vec<Step>) {
-        let CatchUpStage::Digests { answers, learners, .. } = &self.stage else { return };
-        let ignored = if self.learner { 0 } else { learners.len() };
-        let has_all =
-            answers.contains_key(&self.me) && answers.len() + ignored == self.compared().count();
-        let awaits_only_silent = self
-            .compared()
-            .all(|it| answers.contains_key(&it) || (it != self.me && self.silent.contains(&it)));
-        match (self.transfer.is_none() || self.may_transfer(answers), has_all) {
-            (true, true) => self.compare(now, out),
-            (false, true) => self.give_up_range(now, out),
-            (true, false) if self.transfer.is_some() || awaits_only_silent => {
-                self.until = self.until.min(now + TRANSFER_PAUSE);
-            }
-            (_, false) => {}
-        }
-    }
-
-    fn may_transfer(&self, answers: &BTreeMap<NodeId, Digests>) -> bool {
-        let old_majority = Quorum::majority(&self.range().replicas);
-        answers.contains_key(&self.me) && old_majority.is_met_by(answers.keys().copied())
-    }
-
-    /// Abandons the current range if `peer`, which has lost its store, is one of its replicas: the
-    /// rows that it listed earlier no longer count as votes. Call this before answering the peer's
-    /// greeting with a `Welcome`. A later pass retries the range.
+    /// Abandons the running checks with `peer`, which has lost its store: the rows that it listed
+    /// earlier no longer count as votes. Call this before answering the peer's greeting with a
+    /// `Welcome`. A later pass retries their ranges.
     pub fn forget(&mut self, now: Time, peer: NodeId, out: &mut Vec<Step>) {
-        if self.is_busy() && self.range().is_voter(peer) {
-            self.give_up_range(now, out);
+        for check in &mut self.checks {
+            if self.cx.ring.range(check.range).is_voter(peer) {
+                check.abandon();
+            }
         }
+        self.wake(now, out);
+    }
+
+    pub fn committed(&mut self, now: Time, id: RpcId, out: &mut Vec<Step>) {
+        self.checks.iter_mut().for_each(|check| check.committed(&self.cx, now, id));
+        self.wake(now, out);
     }
 
     pub fn repaired(&mut self, now: Time, key: &Key, ok: bool, out: &mut Vec<Step>) {
-        if !self.repairing.remove(key) {
-            return;
+        let is_awaited = self.checks.iter_mut().any(|check| check.repaired(&self.cx, now, key, ok));
+        self.cx.repaired += u64::from(is_awaited && ok);
+        self.wake(now, out);
+    }
+
+    /// Counts the checks that had ended at the last [`Step::AwaitPages`].
+    pub fn pages_copied(&mut self, now: Time, out: &mut Vec<Step>) {
+        let wait = std::mem::replace(&mut self.page_wait, PageWait::None);
+        debug_assert!(wait != PageWait::None);
+        self.count_checks(out);
+        if wait == PageWait::Outdated {
+            self.await_pages(out);
         }
-        if ok {
-            self.repaired += 1;
+        // A range may have changed meanwhile, or a learner may have put off a pass.
+        if self.pass == Pass::Idle && !self.outdated_ranges().is_empty() {
+            self.pass = Pass::Scheduled(now);
+            self.wake(now, out);
+        }
+    }
+
+    /// The time from which a complete check is recent enough. A learner misses no vote of its own
+    /// while it learns, so it needs only one check of each range.
+    fn due(&self) -> Moment {
+        if self.cx.learner { Moment::START } else { self.requested }
+    }
+
+    /// The ranges that need a check, the oldest first.
+    fn outdated_ranges(&self) -> Vec<RangeId> {
+        let mut ranges = self.own_ranges();
+        ranges.retain(|range| self.times.of(*range).complete < self.due());
+        ranges.sort_by_key(|range| self.times.of(*range).complete);
+        ranges
+    }
+
+    /// Whether a check can achieve anything without the replicas that are silent.
+    fn is_useful(&self, id: RangeId) -> bool {
+        let range = self.cx.ring.range(id);
+        let is_silent = |node| self.cx.replicas.is_silent(node);
+        if !self.cx.compared(id).any(is_silent) {
+            true
+        } else if self.cx.learner || is_silent(self.cx.me) {
+            false
+        } else if self.cx.transfer.is_some() {
+            Quorum::majority(&range.replicas).is_met_without(is_silent)
         } else {
-            self.complete = false;
-        }
-        self.advance(now, out);
-    }
-
-    fn start_rpc(&mut self, now: Time) -> RpcId {
-        self.rpc.n += 1;
-        self.until = now + RPC_TIMEOUT;
-        self.rpc
-    }
-
-    fn start_range(&mut self, now: Time, out: &mut Vec<Step>) {
-        let Some(range) = self.ranges.front().copied() else { return self.end_pass(now, out) };
-        (self.fruitless, self.comparisons, self.uses_grid) = (0, 0, false);
-        self.differing_at_pause = usize::MAX;
-        self.differing = if self.transfer.is_some() && self.checks > 0 {
-            let bucket = |key: &Key| digest::bucket_of(&self.ring, range, key.prefix());
-            BTreeSet::from_iter(self.missing.keys().map(bucket)).into_iter().collect()
-        } else {
-            (0..digest::buckets(&self.ring, range)).collect()
-        };
-        self.ask_digests(now, range, out);
-    }
-
-    fn ask_digests(&mut self, now: Time, range: RangeId, out: &mut Vec<Step>) {
-        let rpc = self.start_rpc(now);
-        self.stage =
-            CatchUpStage::Digests { rpc, answers: BTreeMap::new(), learners: BTreeSet::new() };
-        for to in self.compared() {
-            let request = AskDigests { rpc, range };
-            let message = if self.uses_grid { AskGrid(request).into() } else { request.into() };
-            out.push(Step::Send { to, message });
+            self.times.of(id).quorum < self.due() && range.majority().is_met_without(is_silent)
         }
     }
 
-    fn compare(&mut self, now: Time, out: &mut Vec<Step>) {
-        let (Some(range), CatchUpStage::Digests { answers, .. }) =
-            (self.ranges.front(), &self.stage)
-        else {
-            return;
-        };
-        self.participants = answers.keys().copied().collect();
-        let Some(mine) = answers.get(&self.me) else { return };
-        let differs = |bucket: &usize| {
-            answers.values().any(|other| other.buckets.get(*bucket) != mine.buckets.get(*bucket))
-        };
-        let before = self.differing.len();
-        if answers.values().all(|other| other.buckets == mine.buckets) {
-            self.differing.clear();
-        }
-        self.differing.retain(differs);
-        self.fruitless = if self.differing.len() < before { 0 } else { self.fruitless + 1 };
-        self.comparisons += 1;
-        let may_shrink = !self.differing.is_empty()
-            && self.fruitless < FRUITLESS_COMPARISONS
-            && self.comparisons < COMPARISONS_MAX;
-        // Repeat the comparison only if all replicas responded. Otherwise it could rule out a
-        // bucket that differs only at the silent replica.
-        let all_answered = self.transfer.is_some() || answers.len() == self.compared().count();
-        let may_refine =
-            !(self.uses_grid || self.lacks_grid || self.ring.is_split()) && self.transfer.is_none();
-        if may_refine && all_answered && mine.live >= GRID_RANGE && !self.differing.is_empty() {
-            self.uses_grid = true;
-            self.differing = (0..digest::grid_buckets(&self.ring, *range)).collect();
-            return self.ask_digests(now, *range, out);
-        }
-        if may_shrink && all_answered && !self.learner && mine.live >= LARGE_RANGE {
-            return self.ask_digests(now, *range, out);
-        }
-        let may_settle =
-            (MANY_BUCKETS..=self.differing_at_pause / 2).contains(&self.differing.len());
-        if may_settle && all_answered && !self.learner && self.uses_grid {
-            self.differing_at_pause = self.differing.len();
-            (self.stage, self.until) = (CatchUpStage::Pausing, now + COMPARISON_PAUSE);
-            return;
-        }
-        // The buckets of a split ring are small, so neighbors share a listing. If most buckets
-        // differ, the whole range is listed.
-        let buckets = digest::buckets(&self.ring, *range);
-        let rows = answers.values().map(|digests| digests.live).max().unwrap_or(0).max(1);
-        let reach = if self.transfer.is_none() && !self.ring.is_split() {
-            0
-        } else if 2 * self.differing.len() > buckets {
-            buckets
-        } else {
-            (buckets as u64 * u64::from(LIST_ROWS) / 8 / rows) as usize
-        };
-        let differing = self.differing.iter().copied();
-        self.intervals = VecDeque::from(if self.uses_grid {
-            let reach = mine.buckets.len() as u64 * u64::from(LIST_ROWS) / 2 / rows;
-            digest::grid_intervals(&self.ring, *range, differing, reach as usize)
-        } else {
-            digest::intervals(&self.ring, *range, differing, reach)
-        });
-        self.still_missing.clear();
-        self.next_interval(now, out);
-    }
-
-    fn next_interval(&mut self, now: Time, out: &mut Vec<Step>) {
-        match self.intervals.pop_front() {
-            Some((from, to)) => self.list(now, from, to, out),
-            None => self.end_check(now, out),
-        }
-    }
-
-    fn list(&mut self, now: Time, from: u64, to: u64, out: &mut Vec<Step>) {
-        let Some(range) = self.ranges.front().copied() else { return };
-        let rpc = self.start_rpc(now);
-        self.stage = CatchUpStage::Listing { rpc, to, answers: BTreeMap::new() };
-        for to_node in self.participants.clone() {
-            let message = AskList { rpc, range, from, to, rows: LIST_ROWS }.into();
-            out.push(Step::Send { to: to_node, message });
-        }
-    }
-
-    /// Compares the listings up to the end of the shortest one. The next page covers the rest.
-    fn merge(&mut self, now: Time, out: &mut Vec<Step>) {
-        let CatchUpStage::Listing { to, answers, rpc, .. } =
-            std::mem::replace(&mut self.stage, CatchUpStage::Idle)
-        else {
-            return;
-        };
-        let next = answers.values().filter_map(|listed| listed.next).min();
-        let within = |row: &Row| next.is_none_or(|next| row.key.prefix() < next);
-        let mut keys: BTreeMap<Key, BTreeMap<NodeId, &Row>> = BTreeMap::new();
-        for (from, listed) in &answers {
-            for row in listed.rows.iter().filter(|row| within(row)) {
-                keys.entry(row.key.clone()).or_default().insert(*from, row);
+    fn start_repairs(&mut self, out: &mut Vec<Step>) {
+        let mut running: usize = self.checks.iter().map(|check| check.repairing.len()).sum();
+        for check in &mut self.checks {
+            while running < REPAIRS_MAX
+                && let Some(key) = check.to_repair.pop_front()
+            {
+                running += 1;
+                check.repairing.insert(key.clone());
+                out.push(Step::Repair { key });
             }
         }
-        for (key, rows) in keys {
-            if !self.is_ruled_out(&key) {
-                self.reconcile(key, &rows, &answers);
+    }
+
+    /// Fills the window. Older checks go first, so that a large request is not overtaken for ever.
+    fn send_requests(&mut self, now: Time, out: &mut Vec<Step>) {
+        let sharing = (self.checks.len() + self.queue.len()).clamp(1, CHECKS_MAX);
+        let mut room = Room {
+            in_flight: self.checks.iter().map(RangeCheck::in_flight).sum(),
+            share: self.cx.window.share(sharing),
+        };
+        for at in 0..CHECKS_MAX {
+            while at == self.checks.len()
+                && let Some(range) = self.queue.pop_front()
+            {
+                if self.is_useful(range) {
+                    self.checks.push(RangeCheck::new(&self.cx, range, self.times.now()));
+                }
             }
-        }
-        self.stage = CatchUpStage::Copying { rpc, from: None, next, to };
-        self.advance(now, out);
-    }
-
-    /// Whether a pass has listed the key only because its bucket lies between two that differ. A
-    /// write in flight would cause a needless repair there.
-    fn is_ruled_out(&self, key: &Key) -> bool {
-        let bucket = || digest::bucket_of(&self.ring, self.range().id, key.prefix());
-        self.transfer.is_none()
-            && self.ring.is_split()
-            && self.differing.binary_search(&bucket()).is_err()
-    }
-
-    /// Continues the repairs and fetches of the current page, and then lists the next page.
-    fn advance(&mut self, now: Time, out: &mut Vec<Step>) {
-        let CatchUpStage::Copying { rpc, from, next, to } = &mut self.stage else { return };
-        while self.repairing.len() < REPAIRS_MAX {
-            let Some(key) = self.to_repair.pop_front() else { break };
-            self.repairing.insert(key.clone());
-            out.push(Step::Repair { key });
-        }
-        if from.is_some() {
-            return;
-        }
-        if now < self.throttled_until {
-            self.until = self.throttled_until;
-            return;
-        }
-        if let Some((source, keys)) = self.wanted.iter().find(|(_, keys)| !keys.is_empty()) {
-            let source = *source;
-            self.rpc.n += 1;
-            self.until = now + RPC_TIMEOUT;
-            (*rpc, *from) = (self.rpc, Some(source));
-            let is_copying = self.transfer == Some(MovePhase::Copying);
-            let keys = keys.keys().take(if is_copying { TRANSFER_ROWS } else { usize::MAX });
-            let fetch = Fetch { rpc: self.rpc, keys: keys.cloned().collect() };
-            out.push(Step::Send { to: source, message: fetch.into() });
-            return;
-        }
-        self.wanted.clear();
-        if !self.repairing.is_empty() {
-            self.until = now + RPC_TIMEOUT;
-            return;
-        }
-        match (*next, *to) {
-            (Some(next), to) if next <= to => self.list(now, next, to, out),
-            _ => self.next_interval(now, out),
-        }
-    }
-
-    /// Installs fetched records. Only the ballot and version that both other replicas listed is
-    /// known to be chosen, so a newer record is left to the next check of the range.
-    fn copy(&mut self, now: Time, from: NodeId, body: Records, out: &mut Vec<Step>) {
-        let Some(wanted) = self.wanted.get_mut(&from) else { return };
-        let none = body.records.is_empty();
-        if self.transfer == Some(MovePhase::Copying) {
-            let bytes = body.records.iter().map(|(key, record)| key.len() + record.bytes());
-            let bytes = bytes.map(|bytes| bytes.max(RATED_ROW_BYTES_MIN));
-            let seconds = bytes.sum::<usize>() as f64 / self.ring.map().rate as f64;
-            // The time of the requests counts toward the pause.
-            let began = Time(now.0.saturating_sub(TRANSFER_PAUSE.as_micros() as u64));
-            self.throttled_until =
-                self.throttled_until.max(began) + Duration::from_secs_f64(seconds);
-        }
-        for (key, record) in body.records {
-            if wanted.remove(&key) == Some(record.stamp) {
-                self.copied += 1;
-                self.still_missing.remove(&key);
-                out.push(Step::Install { key, record });
+            let Some(check) = self.checks.get_mut(at) else { return };
+            room.in_flight -= check.in_flight();
+            if !check.send(&mut self.cx, now, room, out) {
+                return;
             }
+            room.in_flight += check.in_flight();
         }
-        if none {
-            // The rows were removed meanwhile. The next check sees their current state.
-            wanted.clear();
-        }
-        if let CatchUpStage::Copying { from, .. } = &mut self.stage {
-            *from = None;
-        }
-        self.advance(now, out);
     }
 
-    /// Ends one comparison of the range. The range is compared again while keys are missing.
-    fn end_check(&mut self, now: Time, out: &mut Vec<Step>) {
-        self.stage = CatchUpStage::Idle;
-        self.missing = std::mem::take(&mut self.still_missing);
-        self.checks += 1;
-        if self.missing.is_empty() {
-            self.checks = 0;
-            self.ranges.pop_front();
-            self.start_range(now, out);
-        } else if self.transfer.is_some() {
-            self.until = now + TRANSFER_PAUSE;
-        } else if self.checks == 1 {
-            self.start_range(now, out);
+    fn end_pass(&mut self, now: Time, due: Moment, out: &mut Vec<Step>) {
+        self.pass = if self.outdated_ranges().is_empty() {
+            // The link may have changed by the next pass.
+            self.cx.replicas.retain(|_| false);
+            self.cx.window = TransferWindow::default();
+            Pass::Idle
         } else {
-            // Give copied records and writes in flight time to arrive before checking again.
-            self.until = now + RETRY_EVERY / 10;
-        }
-    }
-
-    fn give_up_range(&mut self, now: Time, out: &mut Vec<Step>) {
-        self.complete = false;
-        self.reset_range();
-        self.ranges.pop_front();
-        self.start_range(now, out);
-    }
-
-    fn reset_range(&mut self) {
-        self.stage = CatchUpStage::Idle;
-        self.intervals.clear();
-        self.wanted.clear();
-        self.to_repair.clear();
-        self.repairing.clear();
-        self.checks = 0;
-        self.missing.clear();
-    }
-
-    fn end_pass(&mut self, now: Time, out: &mut Vec<Step>) {
-        self.stage = CatchUpStage::Idle;
-        if self.complete {
-            let (copied, repaired) = (self.copied, self.repaired);
-            self.learner = false;
-            out.push(Step::InSync { copied, repaired });
-        } else {
-            self.rerun = true;
-        }
-        self.until = now
-            + match self.transfer {
-                Some(_) if !self.disk_full => TRANSFER_PAUSE,
-                None if self.disk_full => DISK_FULL_RETRY_EVERY,
-                _ => RETRY_EVERY,
+            let pause = match self.cx.transfer {
+                None if due < self.due() => Duration::ZERO,
+                None if self.cx.disk_full => DISK_FULL_RETRY_EVERY,
+                Some(_) if !self.cx.disk_full => TRANSFER_PAUSE,
+                None | Some(_) => RETRY_EVERY,
             };
+            Pass::Scheduled(now + pause)
+        };
+        if self.only.is_some() {
+            // The mover waits for the pages itself, after its last pass.
+            self.times.await_pages();
+            self.count_checks(out);
+        } else if self.page_wait == PageWait::None {
+            self.await_pages(out);
+        } else {
+            self.page_wait = PageWait::Outdated;
+        }
+    }
+
+    fn await_pages(&mut self, out: &mut Vec<Step>) {
+        self.times.await_pages();
+        self.page_wait = PageWait::Running;
+        out.push(Step::AwaitPages);
+    }
+
+    fn count_checks(&mut self, out: &mut Vec<Step>) {
+        if self.times.pages_copied(&self.own_ranges()) {
+            self.cx.learner = false;
+            let copied = std::mem::take(&mut self.cx.copied);
+            let repaired = std::mem::take(&mut self.cx.repaired);
+            out.push(Step::InSync { copied, repaired });
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! Reconciliation: decides from the listings of a key whether it is copied, repaired or left alone.
 
-use super::CatchUp;
+use super::{Context, check::RangeCheck, times::Coverage};
 use crate::{
     message::{Listed, Row},
     record::Key,
@@ -8,58 +8,58 @@ use crate::{
 };
 use std::collections::BTreeMap;
 
-impl CatchUp {
+impl RangeCheck {
     pub(super) fn reconcile(
         &mut self,
+        cx: &Context,
         key: Key,
         rows: &BTreeMap<NodeId, &Row>,
         answers: &BTreeMap<NodeId, Listed>,
     ) {
-        if let Some(phase) = self.transfer {
-            return self.reconcile_moving(phase, key, rows);
-        }
+        let range = cx.ring.range(self.range);
         let newest = rows.values().map(|row| row.stamp).max();
         // A tombstone that this node may already have collected does not count as missing.
-        let floor = answers.get(&self.me).map_or(0, |listed| listed.absent_floor);
+        let floor = answers.get(&cx.me).map_or(0, |listed| listed.absent_floor);
         let collected = |row: &&&Row| {
             row.deleted_at.is_some() && Some(row.stamp) == newest && row.stamp.ballot.round <= floor
         };
-        let mine = match rows.get(&self.me) {
+        let mine = match rows.get(&cx.me) {
             Some(row) => Some(row.stamp),
             None => rows.values().find(collected).map(|row| row.stamp),
         };
         // Only the first replica sweeps a range, and it collects a tombstone last. So it has missed this
         // one, which would stay for good without a rewrite above the floor.
-        let is_first = self.range().replicas.first() == Some(&self.me);
-        if is_first && mine.is_some() && !rows.contains_key(&self.me) {
+        let is_first = range.replicas.first() == Some(&cx.me);
+        if is_first && mine.is_some() && !rows.contains_key(&cx.me) {
             return self.to_repair.push_back(key);
         }
-        let others: Vec<_> = answers.keys().filter(|from| **from != self.me).collect();
+        let others: Vec<_> = answers.keys().filter(|from| **from != cx.me).collect();
         // A peer counts as holding a tombstone only if it lists the row. Its largest collected
         // round (`absent_floor`) proves nothing, because that may come from another key.
         let stamps: Vec<_> =
             others.iter().map(|from| rows.get(*from).map(|row| row.stamp)).collect();
-        let agreed = stamps.len() + 1 == self.range().voters().count()
-            && self.range().majority().is_met_by(others.iter().map(|node| **node))
+        let agreed = stamps.len() + 1 == range.voters().count()
+            && range.majority().is_met_by(others.iter().map(|node| **node))
             && stamps.windows(2).all(|pair| pair.first() == pair.last());
         let behind = mine < newest;
         let alone = stamps.iter().all(Option::is_none);
-        if !(behind || self.learner && (alone || !agreed)) {
+        if !(behind || cx.learner && (alone || !agreed)) {
             return;
         }
         let deleted = |row: &&Row| Some(row.stamp) == newest && row.deleted_at.is_some();
-        if self.disk_full && !rows.values().any(deleted) {
-            self.complete = false;
+        if cx.disk_full && !rows.values().any(deleted) {
+            self.coverage = Coverage::Incomplete;
             return;
         }
         if let (true, Some(newest)) = (behind, newest) {
             let target =
-                if self.checks == 0 { Some(newest) } else { self.missing.get(&key).copied() };
+                if self.rounds == 0 { Some(newest) } else { self.missing.get(&key).copied() };
             if let Some(target) = target.filter(|target| mine < Some(*target)) {
                 self.still_missing.insert(key.clone(), target);
             }
         }
-        let source = others.iter().find(|from| rows.contains_key(**from));
+        let holders = others.iter().filter(|from| rows.contains_key(**from));
+        let source = holders.min_by_key(|from| cx.replicas.round_trip(***from));
         match (agreed, source, newest) {
             (true, Some(source), Some(newest)) => {
                 self.wanted.entry(**source).or_default().insert(key, newest);
@@ -69,10 +69,16 @@ impl CatchUp {
     }
 
     /// Brings this node up to the newest record that an old replica has listed.
-    fn reconcile_moving(&mut self, phase: MovePhase, key: Key, rows: &BTreeMap<NodeId, &Row>) {
-        let range = self.range();
+    pub(super) fn reconcile_moving(
+        &mut self,
+        cx: &Context,
+        phase: MovePhase,
+        key: Key,
+        rows: &BTreeMap<NodeId, &Row>,
+    ) {
+        let range = cx.ring.range(self.range);
         let stamp_at = |node: &NodeId| rows.get(node).map(|row| row.stamp);
-        let mine = stamp_at(&self.me);
+        let mine = stamp_at(&cx.me);
         let newest = range.replicas.iter().filter_map(stamp_at).max();
         let Some(newest) = newest.filter(|newest| mine <= Some(*newest)) else { return };
         let holders = || range.voters().filter(|node| stamp_at(node) == Some(newest));
@@ -84,7 +90,7 @@ impl CatchUp {
             if range.joint().len() < range.replicas.len()
                 && phase == MovePhase::Joint
                 && source.is_none()
-                && (self.checks == 0 || self.missing.contains_key(&key))
+                && (self.rounds == 0 || self.missing.contains_key(&key))
             {
                 self.to_repair.push_back(key);
             }
@@ -92,15 +98,15 @@ impl CatchUp {
         }
         if phase == MovePhase::Joint {
             let target =
-                if self.checks == 0 { Some(newest) } else { self.missing.get(&key).copied() };
+                if self.rounds == 0 { Some(newest) } else { self.missing.get(&key).copied() };
             let Some(target) = target.filter(|target| mine < Some(*target)) else { return };
             self.still_missing.insert(key.clone(), target);
         }
         match source {
-            _ if self.disk_full => self.complete = false,
+            _ if cx.disk_full => self.coverage = Coverage::Incomplete,
             Some(source) => drop(self.wanted.entry(source).or_default().insert(key, newest)),
-            // At the first check the write is probably in flight, and arrives by itself.
-            None if phase == MovePhase::Joint && self.checks > 0 => self.to_repair.push_back(key),
+            // In the first round the write is probably in flight, and arrives by itself.
+            None if phase == MovePhase::Joint && self.rounds > 0 => self.to_repair.push_back(key),
             None => {}
         }
     }
