@@ -3,7 +3,7 @@
 //! - `/health`: 200 while the process runs.
 //! - `/ready`: 200 while the node can serve all of its ranges and is not stopping, otherwise 503
 //!   with the reason.
-//! - `/in-sync`: like `/ready`, but the node must also vote and have its data.
+//! - `/in-sync`: like `/ready`, but the node must also vote and have a quorum's data.
 //! - `/status`: [`StatusPage`] as JSON.
 //! - `/metrics`: Prometheus metrics.
 //! - `/flow`: the flow records in memory as JSON Lines; `?request=`, `?key=`, `?since=`, …
@@ -263,7 +263,7 @@ async fn ready(State(state): State<HttpState>) -> Response {
 
 async fn in_sync(State(state): State<HttpState>) -> Response {
     let Some(page) = state.status_page().await else { return unavailable() };
-    match page.out_of_sync() {
+    match page.unfit_for_clients() {
         None => "in sync\n".into_response(),
         Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")).into_response(),
     }
@@ -328,6 +328,7 @@ impl HttpState {
         let foreign = self.node.peers.foundings().with(&report.ring, PeerFounding::Foreign);
         let admission = self.admission.borrow().clone();
         Some(StatusPage {
+            caught_up_with_quorum: self.node.metrics.caught_up_with_quorum.get() > 0,
             settings: self.settings.start_settings.clone(),
             overloaded: admission.warning(),
             admission: Some(admission),

@@ -56,6 +56,10 @@ pub struct StatusPage {
     /// Whether the node has copied the writes it missed before it started or while last cut off.
     #[serde(default)]
     pub caught_up: Option<bool>,
+    /// Like `caught_up`, but a quorum suffices while the other replicas are silent, and a partition
+    /// counts only if it left the node without a quorum.
+    #[serde(default)]
+    pub caught_up_with_quorum: bool,
     /// Why the node is not ready; `None` if it is.
     #[serde(default)]
     pub not_ready: Option<String>,
@@ -213,7 +217,21 @@ impl StatusPage {
     /// Why this node could not stand in for another replica. `None` if it could.
     #[must_use]
     pub fn out_of_sync(&self) -> Option<&str> {
-        match self.replica_state() {
+        self.objection(self.replica_state())
+    }
+
+    /// Why this node fails `/in-sync`. One failing host must not take the others out of service.
+    pub(super) fn unfit_for_clients(&self) -> Option<&str> {
+        self.objection(match self.replica_state() {
+            Some(ReplicaState::Copying) if self.caught_up_with_quorum => {
+                Some(ReplicaState::CaughtUp)
+            }
+            state => state,
+        })
+    }
+
+    fn objection(&self, state: Option<ReplicaState>) -> Option<&str> {
+        match state {
             _ if self.not_ready.is_some() => self.not_ready.as_deref(),
             _ if self.disk_full => Some("its disk is nearly full"),
             None | Some(ReplicaState::Learning) => Some("it has lost data and does not vote yet"),
@@ -290,6 +308,7 @@ impl StatusPage {
             committed: status.committed,
             nodes: table.nodes.iter().map(row).collect(),
             caught_up: Some(status.caught_up),
+            caught_up_with_quorum: false,
             not_ready: ready::not_ready_reason(status, (table.me, ring), without_vote),
             queued: traffic.queued,
             queued_bytes: traffic.queued_bytes,

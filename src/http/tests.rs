@@ -484,6 +484,9 @@ async fn an_overloaded_node_says_so_and_stays_ready() {
     );
     assert_eq!((page.state(), page.admission.as_ref().unwrap().waiting), ("serving", 1));
     assert_eq!(fetch(address, "/ready", "").await, (200, "ready\n".into()));
+    let survivor = StatusPage { caught_up_with_quorum: true, ..page.clone() };
+    assert!(survivor.unfit_for_clients().is_none() && survivor.out_of_sync().is_some());
+    assert!(StatusPage { phase: "learning".into(), ..survivor }.unfit_for_clients().is_some());
     assert_eq!(StatusPage { caught_up: Some(true), ..page }.out_of_sync(), None);
     let (_, metrics) = fetch(address, "/metrics", "").await;
     for sample in [
