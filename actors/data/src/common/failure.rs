@@ -40,6 +40,8 @@ pub const DISABLED: &str = "REFUSED - not applied: entities are disabled until e
 /// The reason for a refusal during a rolling upgrade, while some nodes may not support tables.
 pub const TABLES_DISABLED: &str =
     "tables are disabled until every node has reported a version that supports them";
+/// The same for typed jobs, and for the asks of workflows.
+pub const TYPED_JOBS_DISABLED: &str = "typed jobs and workflows are disabled until every node has reported a version that supports them";
 /// The error of a transaction that another node may be able to run.
 pub const UNKNOWN_AT_NODE: &str =
     "REFUSED - not applied: this node does not know the type of the entity, or the message for it";
@@ -119,7 +121,7 @@ pub enum FailureText<'a> {
     UnknownType,
     Busy,
     Unavailable,
-    /// The message uses tables before every node supports them.
+    /// The message uses tables or typed jobs before every node supports them.
     TablesDisabled,
     /// The same for another feature.
     FeatureDisabled,
@@ -158,7 +160,7 @@ impl<'a> FailureText<'a> {
             FailureText::IdReused { is_by_bytes: reason.ends_with(OLD_ID_ADVICE) }
         } else if reason.starts_with(UNKNOWN_TYPE) {
             FailureText::UnknownType
-        } else if reason == TABLES_DISABLED {
+        } else if reason == TABLES_DISABLED || reason == TYPED_JOBS_DISABLED {
             FailureText::TablesDisabled
         } else if begins_like(
             reason,

@@ -24,6 +24,8 @@ const HAS_ALIASES: u8 = 1;
 const HAS_LIST: u8 = 2;
 const HAS_SET: u8 = 4;
 const FIELD_BYTES: usize = 8;
+/// The name of the unused field that marks the report of a job.
+const REPORT: u32 = 0x6a6f_6200;
 
 /// All occurrences of one field in a message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -48,7 +50,7 @@ pub struct FieldDigest {
 impl FieldDigest {
     /// Adds the hashes of a field's name and of its values.
     pub fn add(&mut self, name: u64, values: u64, is_used: bool) {
-        let field = self.fields.entry((name >> 32) as u32 & !1).or_default();
+        let field = self.fields.entry(stored_name(name)).or_default();
         field.values = field.values.wrapping_add((values >> 32) as u32);
         field.is_used |= is_used;
     }
@@ -75,14 +77,31 @@ impl FieldDigest {
         has_more(self, other) && has_more(other, self)
     }
 
+    /// Marks a message as the report of a job, which repeats any other report of its type. A
+    /// message without a digest stays as it is.
+    #[must_use]
+    pub fn marked_as_report(body: Vec<u8>) -> Vec<u8> {
+        let marked = FieldDigest::removed_from(&body).and_then(|(plain, mut digest)| {
+            digest.add(u64::from(REPORT) << 32, 0, false);
+            digest.appended_to(&plain)
+        });
+        marked.unwrap_or(body)
+    }
+
+    /// Whether this digest of a command and the `other` are those of reports of the type of
+    /// `message`.
+    pub(crate) fn are_reports(&self, other: &FieldDigest, message: &Invocation) -> bool {
+        let name = message_type(message).map(|it| stored_name(splitmix::nth(it, REPORT.into())));
+        name.is_some_and(|name| [self, other].iter().all(|it| it.fields.contains_key(&name)))
+    }
+
     /// The digest of a command. `None` unless each of its messages has one.
     pub(crate) fn of_messages(messages: &[Invocation]) -> Option<FieldDigest> {
         let mut all = FieldDigest::default();
-        for (Invocation { key, message, body, .. }, position) in messages.iter().zip(1..) {
-            let (_, digest) = FieldDigest::split_from(body)?;
-            let type_name = super::names(key)?.0;
-            let message_type = xxh3_64_with_seed(message, xxh3_64(type_name.as_bytes()));
-            let place = xxh3_64_with_seed(key, position);
+        for (message, position) in messages.iter().zip(1..) {
+            let (_, digest) = FieldDigest::split_from(&message.body)?;
+            let message_type = message_type(message)?;
+            let place = xxh3_64_with_seed(&message.key, position);
             for (name, field) in digest.fields {
                 let values = splitmix::nth(place, field.values.into());
                 all.add(splitmix::nth(message_type, name.into()), values, field.is_used);
@@ -156,6 +175,14 @@ impl FieldDigest {
         });
         reply.zip(removed)
     }
+}
+
+fn stored_name(hash: u64) -> u32 {
+    (hash >> 32) as u32 & !1
+}
+
+fn message_type(Invocation { key, message, .. }: &Invocation) -> Option<u64> {
+    Some(xxh3_64_with_seed(message, xxh3_64(super::names(key)?.0.as_bytes())))
 }
 
 fn edit_first_reply(reply: &[u8], edit: impl FnOnce(&[u8]) -> Option<Vec<u8>>) -> Option<Bytes> {

@@ -35,6 +35,8 @@ pub mod schema;
 mod snapshot;
 pub mod subscriptions;
 pub mod topics;
+#[doc(hidden)]
+pub mod typed_jobs;
 
 pub use crate::common::failure::{DISABLED, FailureKind, TABLES_DISABLED, UNKNOWN_AT_NODE};
 pub use crate::types::{
@@ -84,6 +86,11 @@ pub const LOG: &str = "@log";
 /// The name of the timer that ends its entity.
 pub const END_TIMER: &str = "@end";
 
+/// Separates the two parts of an ask's [`answer`](OutgoingMessage::answer): the name of a message,
+/// and an optional *tag*. The answer then has that tag in place of the question.
+#[doc(hidden)]
+pub const TAG_SEPARATOR: u8 = 0;
+
 /// The pauses between the tries of a message, in milliseconds. The next failure is the last.
 pub(crate) const BACKOFF: [u64; 3] = [200, 800, 3_200];
 
@@ -111,7 +118,7 @@ pub(crate) const DELIVER: &str = "entity|deliver";
 pub const STATE: &str = "entity|state";
 /// `KEY [TABLE POSITION COUNT]`: see [`tables`] and [`rows`].
 pub(crate) const ROWS: &str = "entity|rows";
-/// Takes or renews a worker's lease on a job. Arguments: `KEY LEASE NEXT`; see [`jobs::postpone`].
+/// Takes or renews a worker's lease on a job. Arguments: `KEY LEASE NEXT [ERROR]`; see [`jobs::postpone`].
 pub(crate) const POSTPONE: &str = "entity|putoff";
 
 /// The reason why an entity with idempotency tables cannot be restored during a rolling upgrade.

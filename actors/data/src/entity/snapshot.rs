@@ -12,7 +12,8 @@ use bytes::Bytes;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntitySnapshot {
-    /// The version of the entity's key, which grows with each write.
+    /// The version of the entity's key, which grows with each write. For a typed job, the number of
+    /// its entity's database.
     pub version: u64,
     /// The version of the entity type whose code wrote the state, or 0 if the entity does not
     /// exist. For a job, the number of times that a worker has started it.

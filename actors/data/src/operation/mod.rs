@@ -293,6 +293,9 @@ pub struct Context {
     /// Whether every node knows field digests, and the rows that stand for spilled records.
     #[doc(hidden)]
     pub stores_field_digests: bool,
+    /// Whether every node knows typed jobs, and asks with tags.
+    #[doc(hidden)]
+    pub has_typed_jobs: bool,
     /// The size limit of a string or element in chunks. 0 until every node reads chunks.
     #[doc(hidden)]
     pub chunked_bytes_max: usize,
@@ -318,6 +321,7 @@ impl Context {
             stores_tables: false,
             stores_idempotency_tables: false,
             stores_field_digests: false,
+            has_typed_jobs: false,
             chunked_bytes_max: 0,
             micros: 0,
         }

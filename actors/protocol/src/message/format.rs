@@ -48,11 +48,13 @@ pub enum DataFormat {
     FieldDigests,
     /// Sentinels that agree on the nodes' returns. Stored data does not change.
     Seniority,
+    /// Jobs that answer their entities, and asks with tags. The encoding of entities does not change.
+    TypedJobs,
 }
 
 impl DataFormat {
     /// The newest format that this version can read.
-    pub const NEWEST: DataFormat = DataFormat::Seniority;
+    pub const NEWEST: DataFormat = DataFormat::TypedJobs;
 
     /// The number in status reports and ring maps. A newer peer may report an unknown number.
     #[must_use]
@@ -73,9 +75,11 @@ impl DataFormat {
             Self::Multicast => DirectoryFormat(9),
             Self::Groups | Self::Runs => DirectoryFormat(10),
             Self::Tables | Self::Forwarding => DirectoryFormat(11),
-            Self::IdempotencyTables | Self::Delegation | Self::FieldDigests | Self::Seniority => {
-                DirectoryFormat(12)
-            }
+            Self::IdempotencyTables
+            | Self::Delegation
+            | Self::FieldDigests
+            | Self::Seniority
+            | Self::TypedJobs => DirectoryFormat(12),
         }
     }
 }
@@ -140,6 +144,7 @@ mod tests {
             Delegation,
             FieldDigests,
             Seniority,
+            TypedJobs,
         ];
         // A new format does not compile until it has an arm here. Add it to `formats`, too.
         let numbers = |format| match format {
@@ -160,6 +165,7 @@ mod tests {
             Delegation => (14, 12),
             FieldDigests => (15, 12),
             Seniority => (16, 12),
+            TypedJobs => (17, 12),
         };
         for format in formats {
             assert_eq!((format.wire(), format.directory().0), numbers(format), "{format:?}");

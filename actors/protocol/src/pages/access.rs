@@ -57,6 +57,7 @@ pub trait PageStore: Send + Sync {
             stores_tables: self.data_format() >= DataFormat::Tables.wire(),
             stores_idempotency_tables: self.data_format() >= DataFormat::IdempotencyTables.wire(),
             stores_field_digests: self.data_format() >= DataFormat::FieldDigests.wire(),
+            has_typed_jobs: self.data_format() >= DataFormat::TypedJobs.wire(),
             chunked_bytes_max: self.chunked_bytes_max(),
             ..context
         }

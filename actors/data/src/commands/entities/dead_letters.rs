@@ -4,6 +4,7 @@ use super::{
     arity_error,
     delivery::shortened,
     handling::{exceeded_limit, load, span_of_write, store},
+    typed_jobs::answer_exhausted,
 };
 use crate::{
     commands::{
@@ -46,7 +47,7 @@ pub(super) fn bury_job(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         return Ok(Frame::Int(0));
     };
     let DeliveryState { span, parent, .. } = timer.delivery;
-    let letter = DeadLetter {
+    let mut letter = DeadLetter {
         kind: DeliveryKind::Job,
         from: key.slice_ref(jobs::sender(id).as_bytes()),
         to: key.clone(),
@@ -60,6 +61,14 @@ pub(super) fn bury_job(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         timer: Bytes::new(),
         period: 0,
     };
+    if !timer.message.is_empty() {
+        let database = usize::try_from(timer.period).ok().and_then(Database::new).ok_or(SYNTAX)?;
+        exec.within(database, |exec| {
+            answer_exhausted(exec, &letter.from, key, &letter.reason, letter.tries)
+        })?;
+        // A retry would contradict the answer.
+        letter.forbid_retry();
+    }
     bury(exec, &letter)?;
     exec.put(key, None)?;
     Ok(DeliveryReport { outcome: DeliveryOutcome::Dead, letter }.into_frame())
@@ -69,10 +78,10 @@ pub(super) fn retry(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, letters, id] = args else { return Err(arity_error(args).into()) };
     let Some(packed) = read_hash(exec, letters)?.get(id)? else { return Ok(Frame::Int(0)) };
     let letter = DeadLetter::read(packed).ok_or("ERR the dead letter cannot be decoded")?;
+    let is_answered = letter.kind == DeliveryKind::Ask || letter.payload().is_some();
     let DeadLetter { kind, from, to, message, body, span, parent, timer, period, .. } = letter;
     let final_error = |why: &str| Stop::from(format!("{NOT_RETRYABLE}: {why}"));
     let body = body.ok_or_else(|| {
-        let is_answered = kind == DeliveryKind::Ask;
         final_error(if is_answered {
             "its sender was told that it failed"
         } else {

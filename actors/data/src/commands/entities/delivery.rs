@@ -7,7 +7,7 @@
 use super::{
     arity_error,
     dead_letters::bury,
-    handling::{HandlingResult, Incoming, handle, load, span_of_write, store},
+    handling::{HandlingResult, Incoming, end, handle, load, span_of_write, store},
 };
 use crate::{
     commands::execution::{CommandResult, Execution, Stop},
@@ -199,7 +199,7 @@ fn fire(
     let (name, period) = (timer.name.clone(), timer.period);
     let mut letter = DeadLetter { timer: name, period, ..describe(exec, key, &outgoing) };
     if timer.name == END_TIMER {
-        entity.end()?;
+        end(&mut entity)?;
         store(exec, key, entity)?;
         letter.message = timer.name;
         return Ok(DeliveryReport { outcome: DeliveryOutcome::Handled, letter });

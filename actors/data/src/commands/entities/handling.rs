@@ -1,10 +1,13 @@
 //! Message handling: runs a handler, and computes the entity that results.
 
 use super::{idempotency, tables, topics::last_position};
-use crate::entity::{pause, subscriptions, topics};
+use crate::entity::{TAG_SEPARATOR, pause, subscriptions, topics, typed_jobs};
 use crate::{
     commands::execution::{Execution, Stop},
-    common::{failure::FailureText, splitmix},
+    common::{
+        failure::{self, FailureText},
+        splitmix,
+    },
     entity::{
         self, BACKOFF, BodyForm, DeliveryKind, Handled, HandlerRefusal, Handling, HandlingError,
         RefusalCause, SpanId, Waiter, jobs,
@@ -150,6 +153,14 @@ pub(super) fn handle(
     };
     let reply = std::mem::take(&mut handled.reply);
     let Some(state) = handled.state.take() else { return Ok(Ok((None, reply))) };
+    let is_new = |it: &OutgoingMessage| {
+        typed_jobs::is_addressed_by(it) || it.answer.contains(&TAG_SEPARATOR)
+    };
+    if !exec.context().has_typed_jobs && handled.outbox.iter().any(is_new) {
+        // The caller's node may know more about the cluster than the key's coordinator.
+        exec.database()?;
+        return refused((failure::TYPED_JOBS_DISABLED.to_owned(), RefusalCause::Upgrade));
+    }
     if let Some((asker, answer)) = incoming.asker {
         handled.outbox.push(answer_to((asker, answer), name, body, Ok(&reply)));
     }
@@ -198,14 +209,16 @@ pub(super) fn answer_to(
     question: &[u8],
     result: Result<&[u8], &str>,
 ) -> OutgoingMessage {
+    let mut parts = answer.splitn(2, |byte| *byte == TAG_SEPARATOR);
+    let message = answer.slice_ref(parts.next().unwrap_or_default());
     let mut body = Packer::default();
     body.bytes(from.as_bytes());
-    body.bytes(question);
+    body.bytes(parts.next().unwrap_or(question));
     body.number(result.is_err().into());
     body.bytes(result.unwrap_or_else(str::as_bytes));
     OutgoingMessage {
         to: asker.clone(),
-        message: answer.clone(),
+        message,
         body: Bytes::from_owner(body.into_value()),
         kind: DeliveryKind::Answer,
         ..OutgoingMessage::default()
@@ -243,7 +256,7 @@ fn add_effects(
             if is_traced { traced } else { DeliveryState::default() }
         };
         for mut outgoing in outbox {
-            if jobs::is_job(&outgoing.to) {
+            if jobs::is_job(&outgoing.to) && !typed_jobs::is_addressed_by(&outgoing) {
                 // The time, key version and outbox position make the job id unique.
                 let suffix = format!("-{now}-{version}-{}", entity.outbox.len());
                 outgoing.to = [&outgoing.to[..], incoming.key, suffix.as_bytes()].concat().into();
@@ -261,9 +274,15 @@ fn add_effects(
     }
     choose_encoding(exec, entity)?;
     if ends {
-        entity.end()?;
+        end(entity)?;
     }
     Ok(())
+}
+
+/// Ends an entity. The answers of its jobs end with it, because they would bring it back.
+pub(super) fn end(entity: &mut StoredEntity) -> Result<(), Stop> {
+    entity.outbox.retain(|it| it.answer != typed_jobs::STORED_ANSWER);
+    Ok(entity.end()?)
 }
 
 fn subscribe(

@@ -12,12 +12,14 @@ mod resumption;
 mod subscriptions;
 mod tables;
 mod topics;
+mod typed_jobs;
 
 use super::arity_error;
 use crate::commands::execution::Stop;
 use crate::entity::pause::RESUME;
 use crate::entity::subscriptions::CONSUME;
 use crate::entity::topics::{MESSAGES, PUBLISH, is_topic};
+use crate::entity::typed_jobs::ANSWER;
 use crate::entity::{Decline, HandlerRefusal, RefusalCause};
 use crate::types::stream::Stream;
 use crate::{
@@ -59,7 +61,7 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     reader(STATE, -2, state).deterministic().about(GROUP, "-", "Returns an entity's stored state."),
     reader(ROWS, -2, tables::rows).deterministic()
         .about(GROUP, "-", "Returns an entity's tables, or rows of one."),
-    writer(POSTPONE, 4, postpone).about(GROUP, "-", "Takes or renews a job's lease."),
+    writer(POSTPONE, -4, postpone).about(GROUP, "-", "Takes or renews a job's lease."),
     writer(DELIVER, -2, outbox::deliver).flags(&["write", "movablekeys"])
         .about(GROUP, "-", "Delivers outgoing messages."),
     writer(PUBLISH, 4, topics::publish).about(GROUP, "-", "Appends a message to a topic."),
@@ -67,6 +69,7 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     writer(CONSUME, -5, subscriptions::consume)
         .about(GROUP, "-", "Delivers a topic's messages to a subscribed entity."),
     writer(BURY, 4, dead_letters::bury_job).about(GROUP, "-", "Makes a dead letter of a job."),
+    writer(ANSWER, 4, typed_jobs::answer).about(GROUP, "-", "Gives an entity the answer of its job."),
     writer(RETRY, 3, dead_letters::retry).about(GROUP, "-", "Retries a dead letter."),
     writer(RESUME, 2, resumption::resume).about(GROUP, "-", "Ends the pause of a restored entity."),
 ];
@@ -127,7 +130,7 @@ fn delete(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     if entity.has_ended {
         return Ok(Frame::Int(0));
     }
-    entity.end()?;
+    handling::end(&mut entity)?;
     store(exec, key, entity)?;
     Ok(Frame::Int(1))
 }
@@ -155,7 +158,7 @@ fn state(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 }
 
 fn postpone(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
-    let [_, key, lease, next] = args else { return Err(arity_error(args).into()) };
+    let [_, key, lease, next, error @ ..] = args else { return Err(arity_error(args).into()) };
     let time = |arg: &Bytes| integer(arg).and_then(|at| WallMillis::try_from(at).ok());
     let (Some(lease), Some(next)) = (time(lease), time(next)) else { return Err(SYNTAX.into()) };
     let now = exec.wall();
@@ -169,8 +172,12 @@ fn postpone(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         // count.
         job.version += u64::from(job.timers.first().is_none_or(|timer| timer.at != lease));
         job.timers.iter_mut().for_each(|timer| timer.at = next);
-        let delivery = job.timers.first().map(|timer| timer.delivery).unwrap_or_default();
+        if let Some((timer, error)) = job.timers.first_mut().zip(error.first()) {
+            timer.body = Bytes::copy_from_slice(error);
+        }
+        let Timer { delivery, period: database, .. } =
+            job.timers.first().cloned().unwrap_or_default();
         let spans = (delivery.span, delivery.parent);
-        Frame::Bulk(EntitySnapshot { spans, ..EntitySnapshot::of(0, job) }.pack())
+        Frame::Bulk(EntitySnapshot { spans, ..EntitySnapshot::of(database, job) }.pack())
     })
 }

@@ -12,6 +12,7 @@ use super::{
         stored_message, try_message,
     },
     topics::append,
+    typed_jobs,
 };
 use crate::{
     commands::execution::{CommandResult, Execution, Stop},
@@ -233,6 +234,9 @@ impl Batch<'_> {
     ) -> Result<Option<DeliveryReport>, Stop> {
         let Some(outgoing) = self.sender.outbox.remove(index) else { return Ok(None) };
         self.bytes += outgoing.body.len();
+        if entity::typed_jobs::is_addressed_by(&outgoing) {
+            return typed_jobs::deliver(exec, self.key, &mut self.sender, outgoing).map(|()| None);
+        }
         if jobs::is_job(&outgoing.to) {
             // Workers look for jobs only in database 0.
             let job = StoredEntity::job(exec.wall(), outgoing.body, outgoing.delivery);

@@ -43,7 +43,8 @@ impl Earlier<'_> {
         let may_be_shuffled = earlier.has_list || fields.has_list;
         // A hash set has the encoding of a list or a sorted set, but another hash.
         let may_be_retyped = earlier.has_set || fields.has_set;
-        if earlier.matches(&fields) {
+        let are_reports = matches!(messages, [only] if earlier.are_reports(&fields, only));
+        if are_reports || earlier.matches(&fields) {
             true
         } else if digest(&plain) == self.byte_digest {
             may_be_renamed || may_be_retyped
