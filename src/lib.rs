@@ -103,6 +103,11 @@ struct TablesGuide;
 #[doc = include_str!("../docs/topics.md")]
 struct TopicsGuide;
 
+/// Compiles the example of `docs/jobs.md`.
+#[cfg(doctest)]
+#[doc = include_str!("../docs/jobs.md")]
+struct JobsGuide;
+
 /// Compiles the example of `docs/services.md`.
 #[cfg(doctest)]
 #[doc = include_str!("../docs/services.md")]
@@ -115,16 +120,16 @@ struct Readme;
 
 pub use api::{
     EntityCall, EntityCalls, EntityNames, EntityRef, EntityWatch, Failed, FlushReport, JobCx,
-    JoinError, Joining, RetryPolicy, Ring, Stopping, Subscription, SubscriptionError, TopicRef,
-    UndeliveredTells,
+    JobError, JoinError, Joining, RetryPolicy, Ring, Stopping, Subscription, SubscriptionError,
+    TopicRef, UndeliveredTells,
 };
 #[cfg(feature = "cli")]
 pub use cli::program;
 pub use simpledynamo_actors::{
     entity,
     entity::{
-        Answer, Cx, DryRuns, Entity, Handle, Loaded, Look, Published, Rows, SelfRestart, Table,
-        TableKey, Topic, TopicGap, Unloaded,
+        Answer, Cx, DryRuns, Entity, Handle, Job, JobAnswer, JobFailure, JobFailureKind, JobId,
+        Loaded, Look, Published, Rows, SelfRestart, Table, TableKey, Topic, TopicGap, Unloaded,
     },
 };
 #[doc(hidden)]

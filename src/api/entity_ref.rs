@@ -3,6 +3,7 @@
 use super::{EntityCall, EntityWatch, Failed, Ring, atomic::EncodedCall, replies, tells::Tell};
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_actors::entity::{self, Entity, Handle, Look, Takes};
+use simpledynamo_data::entity::command_once;
 use simpledynamo_protocol::{
     command::{Command, Reply},
     record::Key,
@@ -58,10 +59,26 @@ impl<E: Entity> EntityRef<E> {
         E: Handle<M> + Takes<M>,
     {
         let request = match &self.once {
-            None => entity::ask::<E, M>(&self.name, &message),
-            Some(id) => entity::ask_once::<E, M>(&self.name, &message, id),
+            None => entity::ask::<E, M>(&self.name, &message)?,
+            Some(id) => {
+                let key = entity::key::<E>(&self.name);
+                let body = self.keyed_body(&message, id)?;
+                let command = command_once(&key, E::MESSAGE, &body, id.as_bytes());
+                (key, command)
+            }
         };
-        self.execute(request?).await
+        self.execute(request).await
+    }
+
+    fn keyed_body<M: Serialize>(&self, message: &M, id: &str) -> Result<Vec<u8>, Failed>
+    where
+        E: Takes<M>,
+    {
+        let body = entity::repeatable_body::<E, M>(message)?;
+        Ok(match &self.ring.reports {
+            Some(reports) => reports.mark(&entity::key::<E>(&self.name), id, body),
+            None => body,
+        })
     }
 
     /// Sends a read-only message. This is a quorum read and writes nothing to disk.
@@ -126,8 +143,8 @@ impl<E: Entity> EntityRef<E> {
     where
         E: Takes<M>,
     {
-        let body = match self.once {
-            Some(_) => entity::repeatable_body::<E, M>(message)?,
+        let body = match &self.once {
+            Some(id) => self.keyed_body(message, id)?,
             None => entity::body::<E, M>(message)?,
         };
         Ok(Tell { message: E::MESSAGE, body, once: self.once.clone() })

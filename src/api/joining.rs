@@ -1,7 +1,7 @@
 //! The builder that starts a program's node or client.
 
 use super::{
-    JobCx, JoinError, RetryPolicy, Ring, Stopping, client,
+    JobCx, JobError, JoinError, RetryPolicy, Ring, Stopping, client,
     jobs::JobFunctions,
     life_cycle::RunningProgram,
     node::{self, ApiSettings},
@@ -17,11 +17,11 @@ use crate::{
     },
 };
 use log::error;
-use serde::de::DeserializeOwned;
+use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_actors::{
     common::clock::Clock,
     entity::{
-        Entity, EntityType, EntityTypes,
+        Entity, EntityType, EntityTypes, Job,
         supervision::{DryRuns, Policy, STACK_BYTES, SelfRestart},
     },
     messages::NodeHandle,
@@ -154,7 +154,24 @@ impl Joining {
         self
     }
 
-    /// Registers the function that runs jobs named `name`, which handlers create with
+    /// Registers the function of a typed [`Job`].
+    ///
+    /// A job is retried, at any node that has registered it, until the function returns `Ok` or a
+    /// [permanent](JobError::permanent) error, or its [`RetryPolicy`] ends it. All job functions
+    /// share one dedicated thread.
+    #[must_use]
+    pub fn worker<I, O, F, D>(mut self, job: Job<I, O>, function: F) -> Joining
+    where
+        I: DeserializeOwned,
+        O: Serialize + DeserializeOwned + 'static,
+        F: Fn(I, JobCx) -> D + Send + 'static,
+        D: Future<Output = Result<O, JobError>> + 'static,
+    {
+        self.jobs.add_typed(job, function);
+        self
+    }
+
+    /// Registers the function that runs untyped jobs named `name`, which handlers create with
     /// [`Cx::job`](crate::Cx::job).
     ///
     /// A job is retried, at any node that has registered its name, until the function returns `Ok`

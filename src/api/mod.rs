@@ -28,7 +28,7 @@ pub use atomic::{EntityCall, EntityCalls};
 pub use entity_ref::EntityRef;
 pub use errors::{Failed, JoinError};
 pub(crate) use jobs::JobFunctions;
-pub use jobs::{JobCx, RetryPolicy};
+pub use jobs::{JobCx, JobError, RetryPolicy};
 pub use joining::Joining;
 pub(crate) use joining::Registrations;
 pub use list::EntityNames;

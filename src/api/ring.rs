@@ -3,6 +3,7 @@
 use super::{
     CommandRecorder, EntityCalls, EntityNames, EntityRef, Failed, FlushReport, OneWayReceivers,
     client,
+    jobs::JobReports,
     remote::SpanOrigin,
     requests::{ApiRequest, CommandRequest},
     retries::Producers,
@@ -47,6 +48,8 @@ pub struct Ring {
     pub(super) recorder: Option<Arc<dyn CommandRecorder>>,
     /// Set in the handle of a singleton's instance.
     pub(super) fence: Option<FencingToken>,
+    /// Set in the handle of a job.
+    pub(super) reports: Option<Arc<JobReports>>,
 }
 
 pub(super) struct RingLink {
@@ -99,7 +102,14 @@ impl Ring {
             remote_capacity,
             one_way_receivers: OnceLock::new(),
         };
-        Ring { link: Arc::new(link), _thread: None, origin: None, recorder: None, fence: None }
+        Ring {
+            link: Arc::new(link),
+            _thread: None,
+            origin: None,
+            recorder: None,
+            fence: None,
+            reports: None,
+        }
     }
 
     pub(crate) fn recorded_by(self, recorder: Arc<dyn CommandRecorder>) -> Ring {

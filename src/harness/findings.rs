@@ -9,7 +9,7 @@ use simpledynamo_data::common::failure::FailureText;
 use simpledynamo_data::entity::topics::is_topic;
 use simpledynamo_data::entity::{
     BodyForm, DeadLetter, DeliveryKind, EntityTypes, Handling, HandlingError, SpanId, Waiter, jobs,
-    names,
+    names, typed_jobs,
 };
 use simpledynamo_protocol::{
     checker::{
@@ -153,7 +153,10 @@ impl Checks {
                 (Some((name, _)), _) if self.job_names.iter().any(|known| known == name) => {
                     continue;
                 }
-                (Some((name, _)), _) => (format!("the job \"{name}\""), "job"),
+                (Some((name, _)), _) => match name.strip_prefix(typed_jobs::NAME_PREFIX) {
+                    Some(name) => (format!("the job \"{name}\""), "worker"),
+                    None => (format!("the job \"{name}\""), "job"),
+                },
                 (None, Some((name, _))) if history.entities.find(name).is_none() => {
                     (format!("the entity type \"{name}\""), "with")
                 }

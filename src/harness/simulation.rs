@@ -10,7 +10,7 @@ use super::{
     sleep,
 };
 use crate::{
-    Failed, JobCx, RetryPolicy, Ring,
+    Failed, Job, JobCx, JobError, RetryPolicy, Ring,
     api::{
         JobFunctions,
         remote::{ActorRegistry, RemoteActor},
@@ -95,7 +95,19 @@ impl Simulation {
         E: fmt::Display,
     {
         self.jobs.add(name, function);
-        self.checks.job_names.push(name.to_owned());
+        self
+    }
+
+    /// Registers the function of a typed job on all nodes, like
+    /// [`Joining::worker`](crate::Joining::worker). It runs like that of [`Simulation::job`].
+    pub fn worker<I, O, F, D>(mut self, job: Job<I, O>, function: F) -> Simulation
+    where
+        I: DeserializeOwned,
+        O: Serialize + DeserializeOwned + 'static,
+        F: Fn(I, JobCx) -> D + Send + 'static,
+        D: Future<Output = Result<O, JobError>> + 'static,
+    {
+        self.jobs.add_typed(job, function);
         self
     }
 
@@ -207,7 +219,6 @@ impl Simulation {
         );
         self.new_version = Some(new.program());
         self.rolls_back |= new.rolls_back;
-        self.checks.job_names.extend(new.checks.job_names);
         self.views.extend(new.views);
         self
     }
@@ -367,12 +378,14 @@ impl Simulation {
         if let Some(new) = &mut new {
             new.actors.hides_panics = self.actors.hides_panics;
         }
+        let mut job_names = self.jobs.names();
+        job_names.extend(new.iter().flat_map(|new| new.jobs.names()));
         Scenario::start(
             config,
             self.program(),
             new,
             self.views.clone(),
-            self.checks.clone(),
+            Checks { job_names, ..self.checks.clone() },
             self.time_limit,
         )
     }

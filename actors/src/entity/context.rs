@@ -1,15 +1,15 @@
 //! A handler's context: it collects the messages, jobs and timers that commit with the new state.
 
 use super::{
-    Answer, Entity, Handle, Published, Rows, Table, TableKey, Takes, Topic, Unwritable, encoding,
-    table::TableRun,
+    Answer, Entity, Handle, Job, JobAnswer, JobId, Published, Rows, Table, TableKey, Takes, Topic,
+    Unwritable, encode_job_value, encoding, table::TableRun,
 };
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_data::common::splitmix;
 use simpledynamo_data::entity::{
     self, DeliveryKind, END_TIMER, Handled, Handling, Interner, OutgoingMessage, RefusalCause,
-    SpanId, Timer, jobs, subscriptions, topics,
+    SpanId, Timer, jobs, subscriptions, topics, typed_jobs,
 };
 use simpledynamo_protocol::time::WallMillis;
 use std::{
@@ -34,6 +34,8 @@ pub struct Cx<E: ?Sized> {
     bodies: Interner,
     /// The state of the random number generator. A read-only handler can draw numbers, too.
     rng: AtomicU64,
+    /// Identifies the message, and is the same in all its runs.
+    seed: u64,
     /// The first reason to refuse the message.
     refusal: Option<(String, RefusalCause)>,
     of: PhantomData<fn(&E)>,
@@ -63,6 +65,7 @@ impl<E: Entity> Cx<E> {
             tables: tables.clone(),
             bodies: Interner::default(),
             rng: AtomicU64::new(seed ^ xxh3_64(name.as_bytes())),
+            seed,
             refusal: None,
             of: PhantomData,
         }
@@ -184,6 +187,48 @@ impl<E: Entity> Cx<E> {
         ((u128::from(self.random()) * u128::from(end)) >> 64) as u64
     }
 
+    /// Starts a job after the new state is committed. It runs at least once, at a node that has its
+    /// function. This entity then gets exactly one [`JobAnswer`], unless it ends before.
+    pub fn start_job<I: Serialize + DeserializeOwned, O>(
+        &mut self,
+        job: Job<I, O>,
+        input: I,
+    ) -> JobId
+    where
+        E: Handle<JobAnswer<O>> + Takes<JobAnswer<O>>,
+    {
+        let input = self.encoded(encode_job_value(&input)).unwrap_or_default();
+        self.start_encoded_job(job.name(), input, <E as Takes<JobAnswer<O>>>::MESSAGE)
+    }
+
+    pub(super) fn start_encoded_job(
+        &mut self,
+        name: &str,
+        input: Bytes,
+        answer: &'static str,
+    ) -> JobId {
+        let Cx { key, now, seed, .. } = self;
+        let position = self.effects.outbox.len();
+        // `jobs::sender` expects three numbers after the entity's key.
+        let id = JobId::new(name, format_args!("{}/{key}-{now}-{seed:x}-{position}", E::NAME));
+        let (outgoing, open) = typed_jobs::start(&id.0, answer, input);
+        self.effects.outbox.push(outgoing);
+        self.effects.timers.push(open);
+        id
+    }
+
+    /// Cancels a job of this entity: it gets no further try, but a running one is not interrupted.
+    /// The job still answers once, with its failure or with a result that was on its way.
+    pub fn cancel_job(&mut self, job: &JobId) {
+        let owner = jobs::names(job.0.as_bytes()).map(|(_, id)| jobs::sender(id));
+        if owner.and_then(|key| entity::names(key.as_bytes())) != Some((E::NAME, &self.key)) {
+            return self.fail(format!("the job {job} belongs to another entity"));
+        }
+        self.effects.outbox.push(typed_jobs::cancellation(&job.0));
+    }
+
+    /// Like [`start_job`](Cx::start_job), for a job without a declaration and without an answer.
+    ///
     /// Schedules an external side effect, such as an email, after the new state is committed. A
     /// node with a worker for jobs of this name runs it. A job runs at least once, and has the same
     /// id on every try, so that the worker can deduplicate. The name must not contain a slash.

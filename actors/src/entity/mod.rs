@@ -46,6 +46,7 @@ mod context;
 mod encoding;
 #[doc(hidden)]
 mod invoke;
+mod job;
 #[doc(hidden)]
 pub mod message_types;
 pub(crate) mod outbox;
@@ -72,6 +73,9 @@ pub use invoke::{
     ExecutionObserver, ShowViaNothing, ShowViaSerialize, Tied, ViaHandle, ViaLook, ViaNothing,
     observe_executions, shown,
 };
+#[doc(hidden)]
+pub use job::encode_job_value;
+pub use job::{Job, JobAnswer, JobFailure, JobFailureKind, JobId};
 pub use published::Published;
 #[doc(inline)]
 pub use simpledynamo_data::entity::subscriptions::TopicGap;

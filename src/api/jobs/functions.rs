@@ -1,16 +1,16 @@
 //! Job functions: a program's registry of them, and the thread on which they run.
 
-use super::RetryPolicy;
+use super::{JobError, RetryPolicy};
 use crate::api::{JoinError, Ring};
 use bytes::Bytes;
-use futures::future::{FutureExt, LocalBoxFuture};
+use futures::future::{FutureExt, LocalBoxFuture, ready};
 use parking_lot::Mutex;
-use serde::de::DeserializeOwned;
+use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_actors::entity::{
-    self,
+    self, Job, Unwritable,
     supervision::{STACK_BYTES, Watched},
 };
-use simpledynamo_data::entity::jobs;
+use simpledynamo_data::entity::{jobs, typed_jobs};
 use std::{
     collections::BTreeMap, fmt, future::poll_fn, panic::AssertUnwindSafe, pin::pin, sync::Arc,
     thread,
@@ -36,7 +36,15 @@ pub struct JobCx {
     pub ring: Ring,
 }
 
-type JobFuture = LocalBoxFuture<'static, Result<(), String>>;
+/// The result of a try that has succeeded.
+pub(super) enum JobOutput {
+    Untyped,
+    Typed(Result<Vec<u8>, Unwritable>),
+}
+
+pub(super) type TryResult = Result<JobOutput, JobError>;
+
+type JobFuture = LocalBoxFuture<'static, TryResult>;
 
 /// Runs a job, given its payload. The lock lets the nodes of a simulation share the function.
 type JobFunction = Arc<Mutex<dyn Fn(Bytes, JobCx) -> JobFuture + Send>>;
@@ -59,7 +67,7 @@ pub(super) struct JobTask {
     pub(super) job: Bytes,
     pub(super) cx: JobCx,
     /// Dropping the receiver cancels the job.
-    pub(super) end: oneshot::Sender<Result<(), String>>,
+    pub(super) end: oneshot::Sender<TryResult>,
 }
 
 impl JobFunctions {
@@ -71,29 +79,48 @@ impl JobFunctions {
         E: fmt::Display,
     {
         entity::register_job::<J>(name);
-        let function = move |job: Bytes, cx| match entity::job(&job) {
-            Ok(job) => {
-                let done = function(job, cx);
-                async move { done.await.map_err(|error| error.to_string()) }.boxed_local()
-            }
-            Err(error) => {
-                let why = format!("cannot deserialize the job: {error}");
-                async move { Err(why) }.boxed_local()
+        self.insert(name.to_owned(), move |job, cx| {
+            let done = function(job, cx);
+            done.map(|end| end.map(|()| JobOutput::Untyped).map_err(|why| why.to_string().into()))
+        });
+    }
+
+    pub(crate) fn add_typed<I, O, F, D>(&mut self, job: Job<I, O>, function: F)
+    where
+        I: DeserializeOwned,
+        O: Serialize + DeserializeOwned + 'static,
+        F: Fn(I, JobCx) -> D + Send + 'static,
+        D: Future<Output = Result<O, JobError>> + 'static,
+    {
+        self.insert(typed_jobs::stored_name(job.name()), move |input, cx| {
+            function(input, cx).map(|end| Ok(JobOutput::Typed(entity::encode_job_value(&end?))))
+        });
+    }
+
+    fn insert<I: DeserializeOwned, D: Future<Output = TryResult> + 'static>(
+        &mut self,
+        name: String,
+        function: impl Fn(I, JobCx) -> D + Send + 'static,
+    ) {
+        let function = move |input: Bytes, cx| match entity::job(&input) {
+            Ok(input) => function(input, cx).boxed_local(),
+            Err(why) => {
+                ready(Err(format!("cannot deserialize the job: {why}").into())).boxed_local()
             }
         };
-        self.functions.insert(name.to_owned(), Arc::new(Mutex::new(function)));
+        self.functions.insert(name, Arc::new(Mutex::new(function)));
     }
 
     pub(crate) fn set_policy(&mut self, name: &str, policy: RetryPolicy) {
-        self.policies.insert(name.to_owned(), policy);
+        self.policies.insert(declared_name(name).to_owned(), policy);
     }
 
     pub(crate) fn set_concurrency(&mut self, name: &str, jobs: usize) {
-        self.concurrencies.insert(name.to_owned(), jobs);
+        self.concurrencies.insert(declared_name(name).to_owned(), jobs);
     }
 
     pub(super) fn concurrency(&self, name: &str) -> usize {
-        self.concurrencies.get(name).copied().unwrap_or(CONCURRENCY)
+        self.concurrencies.get(declared_name(name)).copied().unwrap_or(CONCURRENCY)
     }
 
     /// Fails for a setting whose job name has no function, which is probably a typo.
@@ -102,7 +129,7 @@ impl JobFunctions {
         let mut settings =
             policies.chain(self.concurrencies.keys().map(|it| (it, "a concurrency")));
         if let Some((name, setting)) =
-            settings.find(|(name, _)| !self.functions.contains_key(*name))
+            settings.find(|(name, _)| !self.functions.keys().any(|it| declared_name(it) == *name))
         {
             return Err(JoinError(format!(
                 "jobs named \"{name}\" have {setting}, but no function"
@@ -122,11 +149,11 @@ impl JobFunctions {
 
     /// The policy for jobs of this name. `None` if they have no function.
     pub(super) fn policy(&self, name: &str) -> Option<RetryPolicy> {
-        let policy = self.policies.get(name).copied().unwrap_or_default();
+        let policy = self.policies.get(declared_name(name)).copied().unwrap_or_default();
         self.functions.contains_key(name).then_some(policy)
     }
 
-    pub(super) fn names(&self) -> Vec<String> {
+    pub(crate) fn names(&self) -> Vec<String> {
         self.functions.keys().cloned().collect()
     }
 
@@ -158,6 +185,11 @@ impl JobFunctions {
     }
 }
 
+/// The name of a job's settings, which a typed and an untyped job of one name share.
+fn declared_name(stored: &str) -> &str {
+    stored.strip_prefix(typed_jobs::NAME_PREFIX).unwrap_or(stored)
+}
+
 impl JobTask {
     async fn run(self, function: JobFunction, is_watched: bool) {
         let JobTask { name, job, cx, mut end } = self;
@@ -179,7 +211,7 @@ impl JobTask {
         let _ = end.send(result.unwrap_or_else(|panic| {
             let text = panic.downcast_ref::<String>().map(String::as_str);
             let text = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or_default();
-            Err(format!("the function panicked: {text}"))
+            Err(format!("the function panicked: {text}").into())
         }));
     }
 }

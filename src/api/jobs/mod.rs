@@ -5,28 +5,30 @@
 //! deleted when the function returns `Ok`. If the node dies, the lease expires and another node
 //! takes the job. Each name has its own slots, so jobs that hang delay no other name.
 
+mod error;
 mod functions;
 mod policy;
+mod reports;
 mod slots;
+mod tries;
 
+pub use error::JobError;
 pub use functions::JobCx;
 pub(crate) use functions::JobFunctions;
 pub use policy::RetryPolicy;
+pub(super) use reports::JobReports;
 
-use super::{JoinError, Ring, remote::SpanOrigin};
+use super::{JoinError, Ring};
 use crate::common::plural::plural;
 use functions::JobTask;
 use simpledynamo_actors::execution::Executor;
 use simpledynamo_actors::{
-    common::{
-        job_tries::{JobTries, TryEnd},
-        log_limit::LogLimiter,
-    },
+    common::{job_tries::JobTries, log_limit::LogLimiter},
     entity::supervision::last_culprit,
     flow::{Span, SpanOutcome},
-    messages::{AddJobWorker, DECLINED_JOB, NodeHandle, RouteNotification},
+    messages::{AddJobWorker, NodeHandle},
 };
-use simpledynamo_data::entity::{DeliveryKind, DeliveryReport, EntitySnapshot, SpanId, jobs};
+use simpledynamo_data::entity::{DeliveryKind, DeliveryReport, SpanId, jobs};
 use simpledynamo_protocol::{
     command::{Command, Reply},
     message::{News, Topic},
@@ -40,13 +42,11 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::{broadcast, mpsc, oneshot, watch},
+    sync::{broadcast, mpsc, watch},
     task::spawn_local,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep},
 };
 
-/// Length of a lease. After it expires, another node may start the job.
-const LEASE: Duration = Duration::from_secs(10);
 /// The pause between tries to make a dead letter of a job that has crashed this process.
 const BURY_RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -232,90 +232,6 @@ impl JobWorker {
         });
     }
 
-    /// Runs a job, unless another node holds its lease. Returns the command that stores the result.
-    async fn take(&self, key: &Key) -> Option<Command> {
-        let (name, id) = jobs::names(key)?;
-        let policy = self.functions.policy(name)?;
-        let mut lease = self.time_after(LEASE);
-        let mut taken =
-            self.executor.execute_on_key(key, jobs::postpone(key, 0, lease)).await.map(Reply::from);
-        if taken.is_err() {
-            // The failed request may still have given this worker the lease. Try to renew it to
-            // find out, or the job would not run until the lease expires.
-            taken = self
-                .executor
-                .execute_on_key(key, jobs::postpone(key, lease, lease))
-                .await
-                .map(Reply::from);
-        }
-        if taken.is_err() {
-            let news =
-                News { topic: Topic::Awaited, name: key[..].into(), body: DECLINED_JOB.into() };
-            self.node.notify.do_send(RouteNotification(news));
-        }
-        let Ok(Reply::Bulk(job)) = taken else { return None };
-        let job = EntitySnapshot::read(&job)?;
-        let (attempt, began) = (job.type_version, self.executor.clock().wall_micros());
-        self.with_tries(name, |tries, now| tries.begin(now, key, attempt));
-        let work = async {
-            if attempt > policy.tries {
-                return Err(
-                    "it has had all its tries; the node of the last may have died".to_owned()
-                );
-            }
-            let work = self.run((key, name, id), &job, &mut lease);
-            match policy.timeout {
-                Some(limit) => timeout(limit, work)
-                    .await
-                    .unwrap_or_else(|_| Err(format!("it took longer than {limit:?}"))),
-                None => work.await,
-            }
-        };
-        let mut phase = self.phase.subscribe();
-        let result = tokio::select! {
-            biased;
-            result = work => Some(result),
-            _ = phase.wait_for(|phase| *phase == WorkerPhase::Interrupted) => None,
-        };
-        let (outcome, reason, command) = match result {
-            None => {
-                let id = id.escape_debug();
-                log::warn!("{id}: the job \"{name}\" is unfinished at the stop, and runs again");
-                self.with_tries(name, |tries, now| tries.end(now, key, TryEnd::Interrupted));
-                // A worker asks for a job with the lease 0, so the next try counts as this one.
-                let release = jobs::postpone(key, lease, 0);
-                (SpanOutcome::Failed, "its node has stopped".to_owned(), release)
-            }
-            Some(Ok(())) => {
-                self.with_tries(name, |tries, now| tries.end(now, key, TryEnd::Succeeded));
-                (SpanOutcome::Handled, String::new(), Command::Del)
-            }
-            Some(Err(reason)) => {
-                let pause = policy.pause_after(attempt);
-                let end = TryEnd::Failed(pause.map(|pause| self.time_after(pause)));
-                self.with_tries(name, |tries, now| tries.end(now, key, end));
-                self.log_limiter.warn(|| {
-                    let next = pause.map_or("is now a dead letter".to_owned(), |pause| {
-                        format!("will be retried in {pause:?}")
-                    });
-                    let (id, reason) = (id.escape_debug(), reason.escape_debug());
-                    format!(
-                        "{id}: the job \"{name}\" failed (attempt {attempt}) and {next}: {reason}"
-                    )
-                });
-                let (outcome, command) = match pause {
-                    Some(pause) => {
-                        (SpanOutcome::Failed, jobs::postpone(key, lease, self.time_after(pause)))
-                    }
-                    None => (SpanOutcome::DeadLetter, jobs::bury(key, lease, &reason)),
-                };
-                (outcome, reason, command)
-            }
-        };
-        self.record(key, job.spans, began, (outcome, reason));
-        Some(command)
-    }
-
     async fn store_result(&self, key: &Key, command: Command) {
         let Some((name, id)) = jobs::names(key) else { return };
         let why = match self.executor.execute_on_key(key, command).await.map(Reply::from) {
@@ -329,46 +245,5 @@ impl JobWorker {
                 "{id}: the job \"{name}\" stays due, because its result could not be stored: {why}"
             )
         });
-    }
-
-    /// Calls the job's function, and renews the lease until it returns.
-    async fn run(
-        &self,
-        (key, name, id): (&Key, &str, &str),
-        job: &EntitySnapshot,
-        lease: &mut u64,
-    ) -> Result<(), String> {
-        let origin = SpanOrigin::new(&(jobs::address(name) + id), job.spans.0);
-        let ring = Ring { origin: Some(origin), ..self.ring.clone() };
-        let cx = JobCx { id: id.to_owned(), attempt: job.type_version, ring };
-        let (end, mut ended) = oneshot::channel();
-        // If the job thread has ended, `end` is dropped.
-        let _ = self.tasks.send(JobTask { name: name.to_owned(), job: job.state.clone(), cx, end });
-        let began = Instant::now();
-        let mut is_reported = false;
-        loop {
-            if let Ok(result) = timeout(LEASE / 3, &mut ended).await {
-                return result.unwrap_or_else(|_| Err("the job thread has ended".to_owned()));
-            }
-            let limit = self.with_tries(name, |tries, _| tries.overdue_after());
-            if !is_reported && limit.is_some_and(|it| began.elapsed() > Duration::from_millis(it)) {
-                is_reported = true;
-                self.log_limiter.warn(|| {
-                    let (id, seconds) = (id.escape_debug(), began.elapsed().as_secs());
-                    format!(
-                        "{id}: the job \"{name}\" has run for {seconds} s, which is unusually long"
-                    )
-                });
-            }
-            let next = self.time_after(LEASE);
-            if let Ok(Reply::Bulk(_)) = self
-                .executor
-                .execute_on_key(key, jobs::postpone(key, *lease, next))
-                .await
-                .map(Reply::from)
-            {
-                *lease = next;
-            }
-        }
     }
 }

@@ -1,11 +1,15 @@
 //! Retry policies: when a failed job runs again, and when it becomes a dead letter.
 
+use super::error::NextTry;
 use std::time::Duration;
+
+const JITTER_STEPS: u32 = 1_000;
 
 /// How a job is retried. Set it with [`Joining::retry`](crate::Joining::retry).
 ///
 /// The default is 12 tries without a time limit, and a backoff that doubles from 200 ms up to a
-/// minute. The last try is then about four minutes after the first.
+/// minute. The last try is then about four minutes after the first. Each pause varies by up to a
+/// quarter, so that jobs which fail together do not return together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct RetryPolicy {
@@ -44,10 +48,17 @@ impl RetryPolicy {
     }
 
     /// The pause after the failure of try number `attempt`. `None` if that was the last.
-    pub(super) fn pause_after(self, attempt: u64) -> Option<Duration> {
+    pub(super) fn pause_after(self, attempt: u64, next: NextTry, random: u64) -> Option<Duration> {
         let (first, longest) = self.backoff;
         let doublings = attempt.saturating_sub(1).min(31);
-        (attempt < self.tries).then(|| first.saturating_mul(1 << doublings).min(longest))
+        let backoff = first.saturating_mul(1 << doublings).min(longest);
+        let (shortest, spread) = match next {
+            NextTry::ByPolicy => (backoff - backoff / 4, backoff / 2),
+            NextTry::After(pause) => (pause, pause / 4),
+            NextTry::Never => return None,
+        };
+        let jitter = spread / JITTER_STEPS * (random as u32 % JITTER_STEPS);
+        (attempt < self.tries).then(|| shortest.saturating_add(jitter))
     }
 }
 
@@ -57,12 +68,23 @@ mod tests {
 
     #[test]
     fn backoff_doubles_up_to_its_limit_and_ends_with_the_last_try() {
-        let pauses = (1..).map_while(|attempt| RetryPolicy::default().pause_after(attempt));
+        let pause =
+            |policy: RetryPolicy, attempt| policy.pause_after(attempt, NextTry::ByPolicy, 500);
+        let pauses = (1..).map_while(|attempt| pause(RetryPolicy::default(), attempt));
         let millis: Vec<_> = pauses.map(|pause| pause.as_millis()).collect();
         assert_eq!(
             millis,
             [200, 400, 800, 1_600, 3_200, 6_400, 12_800, 25_600, 51_200, 60_000, 60_000]
         );
-        assert_eq!(RetryPolicy::forever().pause_after(1 << 40), Some(Duration::from_secs(60)));
+        assert_eq!(pause(RetryPolicy::forever(), 1 << 40), Some(Duration::from_secs(60)));
+    }
+
+    #[test]
+    fn jitter_never_shortens_a_requested_pause() {
+        let range = |next| {
+            [0, 999].map(|it| RetryPolicy::default().pause_after(1, next, it).unwrap().as_millis())
+        };
+        assert_eq!(range(NextTry::ByPolicy), [150, 249]);
+        assert_eq!(range(NextTry::After(Duration::from_secs(4))), [4_000, 4_999]);
     }
 }

@@ -1,11 +1,13 @@
-//! Jobs in a backlog: each name has its own slots, and a free slot gets the next job at once.
+//! Untyped jobs: their slots in a backlog, the pauses between their tries, and their reports.
 
 use crate::{
-    Cx, Handle, JobCx, entity,
+    Cx, Failed, FailureKind, Handle, JobCx, RetryPolicy, entity,
     harness::{Scenario, Simulation, ms, sleep},
 };
 use serde::{Deserialize, Serialize};
 use std::{
+    cell::RefCell,
+    collections::BTreeSet,
     convert::Infallible,
     future::pending,
     sync::{
@@ -26,7 +28,26 @@ impl Handle<Start> for Shop {
     }
 }
 
-entity!(Shop as "shop": Start);
+#[derive(Serialize, Deserialize)]
+struct Quoted(u64);
+#[derive(Serialize, Deserialize)]
+struct Billed(u64);
+
+impl Handle<Quoted> for Shop {
+    type Reply = u64;
+    fn handle(&mut self, Quoted(rate): Quoted, _: &mut Cx<Self>) -> u64 {
+        rate
+    }
+}
+
+impl Handle<Billed> for Shop {
+    type Reply = u64;
+    fn handle(&mut self, Billed(sum): Billed, _: &mut Cx<Self>) -> u64 {
+        sum
+    }
+}
+
+entity!(Shop as "shop": Start, Quoted, Billed);
 
 /// Adds jobs that take this long, or hang. Returns the number of their starts.
 fn with_jobs(
@@ -84,4 +105,46 @@ fn a_concurrency_needs_a_function_and_a_slot() {
     super::assert_fails(typo, &["\"mial\" have a concurrency, but no function"]);
     let none = with_jobs(Simulation::new(), "mail", None).0.concurrency("mail", 0).start(1);
     super::assert_fails(none, &["a concurrency of 0"]);
+}
+
+#[test]
+fn jobs_that_fail_together_return_at_different_times() {
+    thread_local!(static RETRIES: RefCell<Vec<tokio::time::Instant>> = RefCell::default());
+    let job = async |_: u64, cx: JobCx| {
+        RETRIES.with_borrow_mut(|all| all.extend((cx.attempt > 1).then(tokio::time::Instant::now)));
+        if cx.attempt > 1 { Ok(()) } else { Err("429") }
+    };
+    let policy = RetryPolicy::default().backoff(ms(4_000), ms(4_000));
+    let mut t =
+        Simulation::new().with::<Shop>().job("pay", job).retry("pay", policy).start(1).unwrap();
+    start_jobs(&mut t, "pay", 30);
+    t.advance(ms(6_000)).unwrap();
+    let retries = RETRIES.take();
+    let slots = BTreeSet::from_iter(retries.iter().map(|at| (*at - retries[0]).as_millis() / 250));
+    assert!(retries.len() == 30 && slots.len() >= 6, "{slots:?}");
+}
+
+#[test]
+fn a_report_repeats_only_that_of_an_earlier_try_with_its_type() {
+    thread_local!(static REPLIES: RefCell<Vec<Result<u64, FailureKind>>> = RefCell::default());
+    let job = async |_: u64, cx: JobCx| {
+        let note = |reply: Result<u64, Failed>| {
+            REPLIES.with_borrow_mut(|all| all.push(reply.map_err(|failed| failed.kind())));
+        };
+        let shop = |name: &str, id: &str| cx.ring.get::<Shop>(name).once(id);
+        note(shop("a", &cx.id).ask(Quoted(cx.attempt)).await);
+        note(shop("a", &cx.id).ask(Quoted(7)).await);
+        note(shop("a", "another id").ask(Quoted(cx.attempt)).await);
+        if cx.attempt > 1 {
+            note(shop("b", &cx.id).ask(Billed(1)).await);
+            return Ok(());
+        }
+        note(shop("b", &cx.id).ask(Quoted(1)).await);
+        Err("the node dies")
+    };
+    let mut t = Simulation::new().with::<Shop>().job("quote", job).start(1).unwrap();
+    start_jobs(&mut t, "quote", 1);
+    t.finish().unwrap();
+    let reused = Err(FailureKind::IdempotencyKeyReused);
+    assert_eq!(REPLIES.take(), [Ok(1), reused, Ok(1), Ok(1), Ok(1), reused, reused, reused]);
 }

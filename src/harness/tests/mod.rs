@@ -9,6 +9,7 @@ mod mistakes;
 mod observations;
 mod shop;
 mod tables;
+mod typed_jobs;
 
 #[track_caller]
 fn assert_fails<T>(result: Result<T, super::Failure>, parts: &[&str]) {

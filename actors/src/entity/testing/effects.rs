@@ -1,10 +1,10 @@
 //! Typed effects: the messages, publications, jobs and timers of one call of a handler.
 
-use crate::entity::{Entity, Takes, Topic, encoding::decode_exactly};
+use crate::entity::{Entity, Job, JobId, Takes, Topic, encoding::decode_exactly};
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_data::entity::{
-    DeliveryKind, END_TIMER, Handled, LOG, OutgoingMessage, Timer, jobs, names,
-    subscriptions::Cursor, topics,
+    self, DeliveryKind, END_TIMER, Handled, LOG, OutgoingMessage, Timer, jobs, names,
+    subscriptions::Cursor, topics, typed_jobs,
 };
 use simpledynamo_protocol::time::WallMillis;
 use std::{any::type_name, fmt, marker::PhantomData, time::Duration};
@@ -76,6 +76,21 @@ impl<E: Entity> Effects<E> {
         named.map(|it| typed(decode_exactly::<J>(&it.body))).collect()
     }
 
+    /// The started jobs of this declaration, with their inputs.
+    #[must_use]
+    pub fn started_jobs<I: DeserializeOwned, O>(&self, job: Job<I, O>) -> Vec<(JobId, I)> {
+        let address = jobs::address(&typed_jobs::stored_name(job.name()));
+        let own = self.handled.outbox.iter().filter(|it| it.to.starts_with(address.as_bytes()));
+        let started = own.filter(|it| it.message != typed_jobs::CANCEL);
+        started.map(|it| (JobId(text(&it.to)), typed(decode_exactly::<I>(&it.body)))).collect()
+    }
+
+    /// Whether the handler cancels this job.
+    #[must_use]
+    pub fn cancels_job(&self, job: &JobId) -> bool {
+        self.handled.outbox.contains(&typed_jobs::cancellation(&job.0))
+    }
+
     /// The timers with the message `M`. An entity that ends has none.
     #[must_use]
     pub fn timers<M: DeserializeOwned>(&self) -> Vec<TimerEffect<M>>
@@ -84,7 +99,7 @@ impl<E: Entity> Effects<E> {
     {
         let name = <E as Takes<M>>::MESSAGE;
         let timers = self.handled.timers.iter().filter(|it| it.message == name && !self.ends());
-        let timers = timers.filter(|it| !topics::is_topic(&it.name));
+        let timers = timers.filter(|it| !entity::is_global(&it.name));
         let effects = timers.map(|timer| TimerEffect {
             name: (!timer.name.is_empty()).then(|| text(&timer.name)),
             after: self.until(timer),
