@@ -39,9 +39,9 @@ pub fn catch_panic<T>(handler: impl FnOnce() -> T) -> Result<T, String> {
             }
         }));
     });
-    HANDLING.set(true);
+    let was_handling = HANDLING.replace(true);
     // Unwind safety: the half-updated state is discarded.
     let end = catch_unwind(AssertUnwindSafe(handler));
-    HANDLING.set(false);
+    HANDLING.set(was_handling);
     end.map_err(|_| PANIC.take().unwrap_or_else(|| "panicked".to_owned()))
 }

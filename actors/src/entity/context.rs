@@ -111,6 +111,17 @@ impl<E: Entity> Cx<E> {
         self.effects.outbox.push(OutgoingMessage { answer: answer.into(), ..outgoing });
     }
 
+    /// Sends a message of the type `T` to an entity that has it too, such as another workflow's run.
+    pub(super) fn send_to<T: Takes<M>, M: Serialize>(&mut self, stored_key: &str, message: &M) {
+        let Some(body) = self.encoded(super::body::<T, M>(message)) else { return };
+        let (to, message) = (stored_key.to_owned().into(), T::MESSAGE.into());
+        self.push(OutgoingMessage { to, message, body, ..OutgoingMessage::default() });
+    }
+
+    pub(super) fn push(&mut self, outgoing: OutgoingMessage) {
+        self.effects.outbox.push(outgoing);
+    }
+
     /// Publishes a message to the [`Topic`] with this name, if and only if the new state commits.
     /// One entity's publications to a topic keep their order.
     pub fn publish<M: Serialize + DeserializeOwned>(
@@ -312,6 +323,11 @@ impl<E: Entity> Cx<E> {
         self.refusal.get_or_insert_with(|| (why.to_string(), RefusalCause::Deliberate));
     }
 
+    /// Leaves the message to a node with a newer program.
+    pub(super) fn decline(&mut self, why: String) {
+        self.refusal.get_or_insert((why, RefusalCause::UnknownName));
+    }
+
     fn cancel(&mut self, name: Bytes) {
         self.effects.timers.retain(|timer| timer.name != name);
         self.effects.cancelled.push(name);
@@ -335,7 +351,7 @@ impl<E: Entity> Cx<E> {
         self.now.saturating_add(millis(span)).min(WallMillis::MAX - 1)
     }
 
-    fn encoded(&mut self, body: Result<Vec<u8>, Unwritable>) -> Option<Bytes> {
+    pub(super) fn encoded(&mut self, body: Result<Vec<u8>, Unwritable>) -> Option<Bytes> {
         let fail =
             |Unwritable(why)| self.fail(format!("an outgoing message cannot be encoded: {why}"));
         let body = body.map_err(fail).ok()?;

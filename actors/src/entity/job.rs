@@ -146,6 +146,7 @@ impl fmt::Display for JobFailure {
 impl std::error::Error for JobFailure {}
 
 /// An answer whose result is still encoded.
+#[derive(Serialize)]
 pub(super) struct EncodedJobAnswer(pub(super) JobAnswer<Vec<u8>>);
 
 /// The runtime assembles an answer: see [`typed_jobs::answer_body`].

@@ -59,6 +59,7 @@ mod table;
 #[doc(hidden)]
 pub mod testing;
 mod topic;
+pub mod workflow;
 
 pub use answer::Answer;
 #[doc(hidden)]

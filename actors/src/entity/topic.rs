@@ -1,8 +1,8 @@
 //! Topic declarations: the message type and the retention of a family of topics.
 
 use super::{
-    NamedFormat, Unwritable, check_unchanged,
-    encoding::check_variants,
+    Unwritable,
+    encoding::checked_json,
     message_types::{MessageTarget, RustType, declare_type},
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -66,13 +66,6 @@ impl<M: Serialize + DeserializeOwned> Topic<M> {
             || MessageTarget::of_key(&self.key(""), b""),
             RustType::without_decoder::<M>(),
         );
-        let json = serde_json::to_string(message).map_err(|why| Unwritable(why.to_string()))?;
-        let unreadable = |why| Unwritable(format!("its JSON cannot be read back: {why}"));
-        let read = serde_json::from_str::<M>(&json).map_err(unreadable)?;
-        check_variants(message, &read, NamedFormat::Json).map_err(Unwritable)?;
-        if json.contains("null") {
-            check_unchanged(message, NamedFormat::Json, || Some(read)).map_err(Unwritable)?;
-        }
-        Ok(json)
+        checked_json(message).map_err(Unwritable)
     }
 }

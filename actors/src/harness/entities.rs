@@ -209,11 +209,26 @@ impl Sim {
         let until = self.elapsed().saturating_add(limit);
         loop {
             self.advance(POLL_INTERVAL)?;
-            match self.idle_time().filter(|_| self.elapsed() < until) {
-                None => return Ok(()),
-                Some(idle @ SKIP_MIN..) => self.clock().advance(ms(idle)),
-                Some(_) => {}
+            if self.elapsed() >= until || !self.skip_idle_time() {
+                return Ok(());
             }
         }
+    }
+
+    /// Whether a message, timer or job is left, and none is due within `span`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_idle_for(&self, span: Duration) -> bool {
+        self.idle_time().is_some_and(|idle| ms(idle) > span)
+    }
+
+    /// Advances the wall clocks to the next timer, if that is far. Returns whether any work is left.
+    #[doc(hidden)]
+    pub fn skip_idle_time(&mut self) -> bool {
+        let idle = self.idle_time();
+        if let Some(idle @ SKIP_MIN..) = idle {
+            self.clock().advance(ms(idle));
+        }
+        idle.is_some()
     }
 }

@@ -70,6 +70,22 @@ impl Sim {
         limit: Duration,
         future: impl Future<Output = T>,
     ) -> Result<T, Failure> {
+        self.poll_for(limit, future)?.ok_or_else(|| self.not_ready(limit))
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn not_ready(&self, limit: Duration) -> Failure {
+        self.failure(&format!("a future is not ready after {limit:?}"))
+    }
+
+    /// Like [`Sim::block_on`], and returns `None` after `limit`.
+    #[doc(hidden)]
+    pub fn poll_for<T>(
+        &mut self,
+        limit: Duration,
+        future: impl Future<Output = T>,
+    ) -> Result<Option<T>, Failure> {
         let (mut future, mut output) = (pin!(future), None);
         // The future shares the tasks' waker, and is polled after every step.
         let waker = Waker::from(self.world.tasks.woken.clone());
@@ -79,6 +95,6 @@ impl Sim {
             }
             output.is_some()
         })?;
-        output.ok_or_else(|| self.failure(&format!("a future is not ready after {limit:?}")))
+        Ok(output)
     }
 }

@@ -61,3 +61,4 @@ pub fn fallback(command: &Command, error: &str) -> Option<Command> {
 /// A refusal names these as what a type lacks, and so does `/status`.
 pub const LACKED_OPTION: &str = "an Option";
 pub const LACKED_INTEGER: &str = "a wider integer";
+pub const LACKED_WORKFLOW: &str = "a higher version of its workflow";

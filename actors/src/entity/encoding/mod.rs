@@ -29,10 +29,10 @@ pub(super) use adapter::read_json;
 pub use defaults::{DecodeWithout, decode_without};
 pub(super) use error::DecodeError;
 pub use json::to_json;
-pub(super) use outline::check_variants;
 pub use scanner::{NamedFormat, check_unchanged};
 pub(super) use stack::VALUE_STACK_BYTES;
 
+use outline::check_variants;
 use parking_lot::RwLock;
 use postcard::de_flavors::Slice;
 use serde::{Serialize, de::DeserializeOwned};
@@ -267,6 +267,18 @@ pub(super) fn unchanged<T: Serialize>(
         check_unchanged(value, NamedFormat::MessagePack, || read)?;
     }
     Ok(bytes)
+}
+
+/// Encodes a value as JSON, unless that would change it.
+pub(super) fn checked_json<T: Serialize + DeserializeOwned>(value: &T) -> Result<String, String> {
+    let json = serde_json::to_string(value).map_err(|why| why.to_string())?;
+    let read = serde_json::from_str::<T>(&json);
+    let read = read.map_err(|why| format!("its JSON cannot be read back: {why}"))?;
+    check_variants(value, &read, NamedFormat::Json)?;
+    if json.contains("null") {
+        check_unchanged(value, NamedFormat::Json, || Some(read))?;
+    }
+    Ok(json)
 }
 
 /// Encodes a value in a form that passes `check`.

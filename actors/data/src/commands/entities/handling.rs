@@ -184,14 +184,15 @@ pub(super) fn handle(
 /// The part of a type that a refusal names as lacking. `/status` needs no permission to read keys,
 /// so the entity's name and all that follows the first quoted name are left out.
 fn unknown_name(refusal: &HandlerRefusal) -> String {
-    use crate::entity::schema::{LACKED_INTEGER, LACKED_OPTION};
+    use crate::entity::schema::{LACKED_INTEGER, LACKED_OPTION, LACKED_WORKFLOW};
     let why = match FailureText::read(&refusal.text) {
         FailureText::HandlerFailure(why) => why,
         _ => "",
     };
     let mut parts = why.split('`');
     let before = parts.next().unwrap_or_default();
-    let lacked = [LACKED_OPTION, LACKED_INTEGER].into_iter().find(|it| before.contains(it));
+    let lacked =
+        [LACKED_OPTION, LACKED_INTEGER, LACKED_WORKFLOW].into_iter().find(|it| before.contains(it));
     match (lacked, parts.next()) {
         (Some(lacked), Some(name)) if before.ends_with(&format!("{lacked} in ")) => {
             format!("{lacked} in `{name:.NAME_CHARS_MAX$}`")

@@ -1,0 +1,126 @@
+//! Descriptions: a run and its steps as the command line and the page show them.
+
+use super::{
+    RunState, RunStatus, StepKind,
+    error::TEXT_CHARS_MAX,
+    journal::{Journal, StepRecord, StopReason},
+};
+use crate::entity::encoding;
+use serde::{Deserialize, Serialize};
+use simpledynamo_protocol::time::WallMillis;
+
+/// The most steps in one description.
+const STEPS_SHOWN_MAX: usize = 500;
+const RESULT_CHARS_MAX: usize = 200;
+
+/// Reads a [`RunDescription`] with up to `count` steps, after the first `skip`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DescribeRun {
+    /// The number of steps to leave out.
+    pub skip: usize,
+    /// The number of steps to show, up to 500.
+    pub count: usize,
+}
+
+/// A run. Times are Unix milliseconds.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunDescription {
+    /// Where the run stands.
+    pub status: RunStatus,
+    /// The highest version of the workflow that has continued the run.
+    pub version: u64,
+    /// The time of the start, or of the last restart.
+    pub began: Option<WallMillis>,
+    /// The time of the end.
+    pub ended: Option<WallMillis>,
+    /// The clock of the node that has answered.
+    pub now: WallMillis,
+    /// The input as JSON, cut to 1,000 characters.
+    pub input: Option<String>,
+    /// The whole output as JSON.
+    pub output: Option<String>,
+    /// The error of the run, or the cause for which it is stuck.
+    pub error: Option<String>,
+    /// Whether the run was asked to cancel.
+    pub is_cancel_requested: bool,
+    /// The names of the signals that no step has taken.
+    pub waiting_signals: Vec<String>,
+    /// The number of all steps.
+    pub step_count: usize,
+    /// The requested steps, in the order of their starts.
+    pub steps: Vec<StepDescription>,
+}
+
+/// A step of a run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StepDescription {
+    /// The name that the function has given it.
+    pub name: String,
+    /// What the step does.
+    pub kind: StepKind,
+    /// The key of the job, the entity or the other run, or the name of the signal.
+    pub target: String,
+    /// The time of the start.
+    pub began: WallMillis,
+    /// `None` while the step is open.
+    pub ended: Option<WallMillis>,
+    /// The end of a sleep, or the time-out.
+    pub deadline: Option<WallMillis>,
+    /// Whether the function has dropped the step, for example as the loser of a race.
+    pub is_dropped: bool,
+    /// The result like JSON, cut to 200 characters.
+    pub result: Option<String>,
+    /// The error.
+    pub error: Option<String>,
+}
+
+impl RunDescription {
+    pub(super) fn new(
+        run: &RunState,
+        journal: Journal,
+        DescribeRun { skip, count }: DescribeRun,
+        now: WallMillis,
+    ) -> RunDescription {
+        let result = run.end.as_ref().map(|end| end.result.as_ref());
+        let error = result.and_then(Result::err).map(ToString::to_string);
+        let shown = journal.steps.iter().skip(skip).take(count.min(STEPS_SHOWN_MAX));
+        RunDescription {
+            status: run.status(),
+            version: run.version,
+            began: run.input.as_ref().map(|_| run.began),
+            ended: run.end.as_ref().map(|end| end.at),
+            now,
+            input: run.input.as_ref().map(|input| format!("{input:.TEXT_CHARS_MAX$}")),
+            output: result.and_then(Result::ok).cloned(),
+            error: error.or(run.stuck_cause().map(str::to_owned)),
+            is_cancel_requested: run.is_cancel_requested(),
+            step_count: journal.steps.len(),
+            steps: shown.map(StepDescription::new).collect(),
+            waiting_signals: journal.signals.into_iter().map(|(_, signal)| signal.name).collect(),
+        }
+    }
+}
+
+impl StepDescription {
+    fn new(step: &StepRecord) -> StepDescription {
+        let result = step.end.as_ref().map(|end| end.result.as_ref());
+        let show = |bytes: &bytes::Bytes| match step.kind {
+            StepKind::Job | StepKind::Ask => encoding::to_json(bytes, RESULT_CHARS_MAX),
+            StepKind::Signal | StepKind::Workflow => Some(String::from_utf8_lossy(bytes).into()),
+            StepKind::Send | StepKind::Sleep => None,
+        };
+        let shown = result.and_then(Result::ok).and_then(show);
+        StepDescription {
+            name: step.name.clone(),
+            kind: step.kind,
+            target: format!("{:.TEXT_CHARS_MAX$}", step.target),
+            began: step.began,
+            ended: step.end.as_ref().map(|end| end.at),
+            deadline: step.deadline,
+            is_dropped: step.stop == Some(StopReason::Dropped),
+            result: shown.map(|text| format!("{text:.RESULT_CHARS_MAX$}")),
+            error: result.and_then(Result::err).map(ToString::to_string),
+        }
+    }
+}
