@@ -46,6 +46,8 @@
 //! |---|---|
 //! | define an entity | [`entity!`], [`Handle`], [`Look`], [`Cx`] |
 //! | give an entity many rows | [`Table`], [`Rows`] |
+//! | run a side effect, and get its result | [`Job`], [`JobAnswer`], [`JobError`] |
+//! | write a long process as one `async fn` | [`Workflow`], [`WorkflowCx`], [`RunRef`] |
 //! | join a cluster or connect to one | [`Ring`], [`Joining`] |
 //! | give your program `up`, `node` and the other subcommands | `program`, with the feature `cli` |
 //! | send messages and watch state | [`EntityRef`], [`EntityWatch`] |
@@ -108,6 +110,11 @@ struct TopicsGuide;
 #[doc = include_str!("../docs/jobs.md")]
 struct JobsGuide;
 
+/// Compiles and runs the examples of `docs/workflows.md`.
+#[cfg(doctest)]
+#[doc = include_str!("../docs/workflows.md")]
+struct WorkflowsGuide;
+
 /// Compiles the example of `docs/services.md`.
 #[cfg(doctest)]
 #[doc = include_str!("../docs/services.md")]
@@ -119,12 +126,17 @@ struct ServicesGuide;
 struct Readme;
 
 pub use api::{
-    EntityCall, EntityCalls, EntityNames, EntityRef, EntityWatch, Failed, FlushReport, JobCx,
-    JobError, JoinError, Joining, RetryPolicy, Ring, Stopping, Subscription, SubscriptionError,
-    TopicRef, UndeliveredTells,
+    Components, EntityCall, EntityCalls, EntityNames, EntityRef, EntityWatch, Failed, FlushReport,
+    JobCx, JobError, JoinError, Joining, RetryPolicy, Ring, RunRef, Stopping, Subscription,
+    SubscriptionError, TopicRef, UndeliveredTells,
 };
 #[cfg(feature = "cli")]
 pub use cli::program;
+/// The result of [`WorkflowCx::race`].
+pub use futures::future::Either;
+pub use simpledynamo_actors::entity::workflow::{
+    Run, RunOutput, RunStatus, Signal, Step, Workflow, WorkflowCx, WorkflowError, WorkflowErrorKind,
+};
 pub use simpledynamo_actors::{
     entity,
     entity::{

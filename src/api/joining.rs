@@ -1,7 +1,7 @@
 //! The builder that starts a program's node or client.
 
 use super::{
-    JobCx, JobError, JoinError, RetryPolicy, Ring, Stopping, client,
+    Components, JobCx, JobError, JoinError, RetryPolicy, Ring, Stopping, add_types, client,
     jobs::JobFunctions,
     life_cycle::RunningProgram,
     node::{self, ApiSettings},
@@ -23,6 +23,7 @@ use simpledynamo_actors::{
     entity::{
         Entity, EntityType, EntityTypes, Job,
         supervision::{DryRuns, Policy, STACK_BYTES, SelfRestart},
+        workflow::Workflow,
     },
     messages::NodeHandle,
 };
@@ -151,6 +152,20 @@ impl Joining {
     #[must_use]
     pub fn with<E: Entity>(mut self) -> Joining {
         self.types.push(E::entity_type());
+        self
+    }
+
+    /// Registers a [`Workflow`].
+    #[must_use]
+    pub fn workflow<W: Workflow>(self) -> Joining {
+        self.register(Components::new().workflow::<W>())
+    }
+
+    /// Registers entity types, jobs and workflows that the program shares with its tests.
+    #[must_use]
+    pub fn register(mut self, components: Components) -> Joining {
+        add_types(&mut self.types, components.types);
+        self.jobs.extend(components.jobs);
         self
     }
 

@@ -2,6 +2,7 @@
 
 mod atomic;
 mod client;
+mod components;
 mod entity_ref;
 mod errors;
 #[cfg(test)]
@@ -18,6 +19,7 @@ mod replies;
 pub(crate) mod requests;
 mod retries;
 mod ring;
+mod run_ref;
 mod tells;
 #[cfg(test)]
 mod tests;
@@ -25,6 +27,8 @@ mod topic;
 mod watch;
 
 pub use atomic::{EntityCall, EntityCalls};
+pub use components::Components;
+pub(crate) use components::add_types;
 pub use entity_ref::EntityRef;
 pub use errors::{Failed, JoinError};
 pub(crate) use jobs::JobFunctions;
@@ -35,6 +39,8 @@ pub use list::EntityNames;
 pub use own_tasks::Stopping;
 pub(crate) use recorder::{CommandRecorder, OneWayReceivers};
 pub use ring::Ring;
+pub use run_ref::RunRef;
+pub(crate) use run_ref::awaited_outputs;
 pub use tells::{FlushReport, UndeliveredTells};
 pub use topic::{Subscription, SubscriptionError, TopicRef};
 pub use watch::EntityWatch;

@@ -136,6 +136,9 @@ impl Checks {
         if !self.awaited.is_empty() {
             return Err(RunFinding::new("work waits for another program", self.awaited.join("\n")));
         }
+        if let Some(run) = entities.stuck_run().filter(|_| has_ended && !self.allows_dead_letters) {
+            return Err(RunFinding::new("a run is stuck", run));
+        }
         let mut at_end = self.at_end.iter().filter(|_| has_ended);
         at_end.try_for_each(|condition| evaluate("at the end, the condition", condition, &entities))
     }

@@ -8,8 +8,8 @@ use super::{
     relay::Relay,
     report,
 };
-use crate::Ring;
 use crate::types::{Outcome, Reply};
+use crate::{Ring, api::awaited_outputs};
 use simpledynamo_data::entity::{EntityTypes, topics::is_topic};
 use simpledynamo_protocol::{
     checker::{
@@ -21,9 +21,13 @@ use simpledynamo_protocol::{
 use std::{
     cell::Cell,
     ops::{Deref, DerefMut},
+    pin::pin,
     time::Duration,
 };
 use tokio::sync::oneshot;
+
+/// Idle time is skipped only after this much of it, in which a watcher notices the end of its run.
+const QUIET_TIME: Duration = Duration::from_millis(1_200);
 
 /// A simulated cluster that a test drives step by step, returned by
 /// [`Simulation::start`](super::Simulation::start).
@@ -188,13 +192,51 @@ impl Scenario {
         self.relay.requests_of(client)
     }
 
-    /// Lets simulated time pass until `future` is ready, and returns its output.
+    /// Lets simulated time pass until `future` is ready, and returns its output. While it awaits the
+    /// [output](crate::RunRef::output) of a run, the idle time before a timer is skipped.
     ///
     /// # Errors
     /// That takes longer than the [time limit](super::Simulation::time_limit), or a job or a node
     /// has panicked.
     pub fn block_on<T>(&mut self, future: impl Future<Output = T>) -> Result<T, Failure> {
-        self.sim.block_on(self.time_limit, future)
+        let mut future = pin!(future);
+        let until = self.sim.elapsed().saturating_add(self.time_limit);
+        while let Some(span) = self.next_wait(until) {
+            let is_idle = self.is_idle_with(1);
+            if let Some(output) = self.sim.poll_for(span, future.as_mut())? {
+                return Ok(output);
+            }
+            self.skip_if(is_idle && awaited_outputs() > 0);
+        }
+        Err(self.sim.not_ready(self.time_limit))
+    }
+
+    /// Lets time pass until `running` returns 0. Returns false after the time limit.
+    pub(super) fn await_tasks(&mut self, running: impl Fn() -> usize) -> Result<bool, Failure> {
+        let until = self.sim.elapsed().saturating_add(self.time_limit);
+        while let Some(span) = self.next_wait(until) {
+            let is_idle = self.is_idle_with(running());
+            if self.sim.run_until(span, || running() == 0)? {
+                return Ok(true);
+            }
+            self.skip_if(is_idle && awaited_outputs() >= running());
+        }
+        Ok(running() == 0)
+    }
+
+    fn next_wait(&self, until: Duration) -> Option<Duration> {
+        Some(until.saturating_sub(self.sim.elapsed()).min(QUIET_TIME)).filter(|it| !it.is_zero())
+    }
+
+    /// Whether this many tasks all await the outputs of runs, and nothing happens for a while.
+    fn is_idle_with(&self, tasks: usize) -> bool {
+        awaited_outputs() >= tasks.max(1) && self.sim.is_idle_for(QUIET_TIME)
+    }
+
+    fn skip_if(&mut self, is_idle: bool) {
+        if is_idle {
+            self.sim.skip_idle_time();
+        }
     }
 
     /// Returns the operations of all clients so far.

@@ -10,15 +10,18 @@ use super::{
     sleep,
 };
 use crate::{
-    Failed, Job, JobCx, JobError, RetryPolicy, Ring,
+    Components, Failed, Job, JobCx, JobError, RetryPolicy, Ring, Workflow,
     api::{
-        JobFunctions,
+        JobFunctions, add_types,
         remote::{ActorRegistry, RemoteActor},
     },
 };
 use futures::future::{FutureExt, LocalBoxFuture, TryFutureExt, select};
 use serde::{Serialize, de::DeserializeOwned};
-use simpledynamo_actors::{entity::Entity, harness::quietly};
+use simpledynamo_actors::{
+    entity::{Entity, EntityTypes},
+    harness::quietly,
+};
 use simpledynamo_protocol::checker::{entities::emptiness, history::History};
 use std::{cell::Cell, fmt, ops::RangeInclusive, pin::pin, rc::Rc, time::Duration};
 
@@ -81,6 +84,26 @@ impl Simulation {
     /// If another type has the same name.
     pub fn with<E: Entity>(mut self) -> Simulation {
         self.config = self.config.with::<E>();
+        self
+    }
+
+    /// Registers a workflow on all nodes.
+    ///
+    /// # Panics
+    /// If an entity type has the same name.
+    pub fn workflow<W: Workflow>(self) -> Simulation {
+        self.register(Components::new().workflow::<W>())
+    }
+
+    /// Registers a program's entity types, jobs and workflows on all nodes.
+    ///
+    /// # Panics
+    /// If two types have the same name.
+    pub fn register(mut self, components: Components) -> Simulation {
+        let mut types = Vec::from_iter(self.config.entities.iter().cloned());
+        add_types(&mut types, components.types);
+        self.config.entities = EntityTypes::new(types).unwrap_or_else(|wrong| panic!("{wrong}"));
+        self.jobs.extend(components.jobs);
         self
     }
 
@@ -238,7 +261,7 @@ impl Simulation {
     }
 
     /// Lets messages, timers and jobs become dead letters, or wait for a program that no node runs,
-    /// without failing the test.
+    /// without failing the test. Runs of workflows may then stay stuck, too.
     pub fn allow_dead_letters(mut self) -> Simulation {
         self.checks.allows_dead_letters = true;
         self
@@ -443,7 +466,7 @@ impl Simulation {
         let ends = ends.chain(steps.iter().map(|step| step.restart));
         let starts = schedule.sessions.iter().map(|session| session.start);
         scenario.advance(ends.chain(starts).max().unwrap_or_default())?;
-        let have_ended = scenario.run_until(self.time_limit, || running.get() == 0)?;
+        let have_ended = scenario.await_tasks(|| running.get())?;
         if !have_ended {
             scenario.findings(false)?;
             let limit = self.time_limit;

@@ -3,7 +3,11 @@
 use super::observations::{ActorView, Change, Observation};
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
-use simpledynamo_actors::entity::{self, Entity, EntityTypes, Topic, testing::Tables};
+use simpledynamo_actors::entity::{
+    self, Entity, EntityTypes, Topic,
+    testing::Tables,
+    workflow::{Run, RunState, RunStatus, Workflow, is_workflow},
+};
 use simpledynamo_data::entity::{EntitySnapshot, names};
 use simpledynamo_protocol::{
     checker::{
@@ -27,6 +31,8 @@ pub struct Entities {
     types: EntityTypes,
     states: BTreeMap<Key, VersionedState>,
     tables: BTreeMap<Key, Tables>,
+    /// The last state of each run that has expired, which a simulation reaches by skipping time.
+    expired_runs: BTreeMap<Key, VersionedState>,
     /// Positions and JSON.
     topics: BTreeMap<Key, Vec<(u64, Bytes)>>,
     /// By name and node.
@@ -39,6 +45,7 @@ impl Entities {
             types,
             states: BTreeMap::new(),
             tables: BTreeMap::new(),
+            expired_runs: BTreeMap::new(),
             topics: BTreeMap::new(),
             actors: BTreeMap::new(),
         };
@@ -54,8 +61,22 @@ impl Entities {
             Some(state) => self.states.insert(key.clone(), state.clone()),
             None => self.states.remove(key),
         };
+        if let (None, Some(last), true) = (state, &before, self.is_run(key)) {
+            self.expired_runs.insert(key.clone(), last.clone());
+        }
         let old_tables = self.tables.insert(key.clone(), Tables(tables.clone()));
         before != *state || old_tables.unwrap_or_default().0 != *tables
+    }
+
+    fn is_run(&self, key: &Key) -> bool {
+        names(key).and_then(|(name, _)| self.types.find(name)).is_some_and(is_workflow)
+    }
+
+    /// The key and the cause of a run that is stuck.
+    pub(super) fn stuck_run(&self) -> Option<String> {
+        self.states.iter().filter(|(key, _)| self.is_run(key)).find_map(|(key, state)| {
+            Some(format!("{key}: {}", entity::decode::<RunState>(state).ok()?.stuck_cause()?))
+        })
     }
 
     pub(super) fn states(&self) -> &BTreeMap<Key, VersionedState> {
@@ -134,6 +155,20 @@ impl Entities {
             Some((name.to_owned(), decode(state)))
         });
         of_type.collect()
+    }
+
+    /// Returns the started runs of a workflow by key, also those whose retention has passed.
+    ///
+    /// # Panics
+    /// If the workflow is not registered.
+    #[must_use]
+    pub fn runs<W: Workflow>(&self) -> BTreeMap<String, Run<W>> {
+        self.assert_registered::<Run<W>>();
+        let runs = self.expired_runs.iter().chain(&self.states).filter_map(|(key, state)| {
+            let (_, name) = names(key).filter(|(workflow, _)| *workflow == W::NAME)?;
+            Some((name.to_owned(), decode::<Run<W>>(state)))
+        });
+        runs.filter(|(_, run)| run.status() != RunStatus::NotStarted).collect()
     }
 
     /// Returns a topic's messages in their order. The first has position 1.

@@ -111,6 +111,13 @@ impl JobFunctions {
         self.functions.insert(name, Arc::new(Mutex::new(function)));
     }
 
+    /// Adds the functions and the settings of `other`, which replace those of the same names.
+    pub(crate) fn extend(&mut self, other: JobFunctions) {
+        self.functions.extend(other.functions);
+        self.policies.extend(other.policies);
+        self.concurrencies.extend(other.concurrencies);
+    }
+
     pub(crate) fn set_policy(&mut self, name: &str, policy: RetryPolicy) {
         self.policies.insert(declared_name(name).to_owned(), policy);
     }

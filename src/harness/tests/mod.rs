@@ -10,6 +10,7 @@ mod observations;
 mod shop;
 mod tables;
 mod typed_jobs;
+mod workflows;
 
 #[track_caller]
 fn assert_fails<T>(result: Result<T, super::Failure>, parts: &[&str]) {

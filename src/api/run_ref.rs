@@ -1,0 +1,124 @@
+//! Typed references to the runs of workflows.
+
+use super::{EntityRef, Failed, Ring};
+use serde::{Serialize, de::DeserializeOwned};
+use simpledynamo_actors::entity::workflow::{
+    Run, RunStatus, Signal, Workflow, WorkflowError,
+    messages::{Cancel, Start, Terminate},
+};
+use std::{cell::Cell, time::Duration};
+
+thread_local! {
+    /// The calls of [`RunRef::output`] that are being polled to their end on this thread. A simulation
+    /// skips idle time while all of its sessions wait in one.
+    static AWAITED_OUTPUTS: Cell<usize> = const { Cell::new(0) };
+}
+
+pub(crate) fn awaited_outputs() -> usize {
+    AWAITED_OUTPUTS.get()
+}
+
+/// A reference to one run of a workflow, returned by [`Ring::workflow`]. It works from any node or
+/// client.
+pub struct RunRef<W> {
+    entity: EntityRef<Run<W>>,
+    key: String,
+}
+
+impl Ring {
+    /// Returns a reference to the run with this key. The run need not exist yet.
+    #[must_use]
+    pub fn workflow<W: Workflow>(&self, key: impl Into<String>) -> RunRef<W> {
+        let key = key.into();
+        RunRef { entity: self.get(key.clone()), key }
+    }
+}
+
+impl<W> Clone for RunRef<W> {
+    fn clone(&self) -> RunRef<W> {
+        RunRef { entity: self.entity.clone(), key: self.key.clone() }
+    }
+}
+
+impl<W: Workflow> RunRef<W> {
+    /// Sets the idempotency key of a signal, like [`EntityRef::once`]. All other calls can be
+    /// repeated without one.
+    #[must_use]
+    pub fn once(self, id: impl Into<String>) -> RunRef<W> {
+        RunRef { entity: self.entity.once(id), ..self }
+    }
+
+    /// Limits how long a message to the run waits, like [`EntityRef::within`]. It does not limit
+    /// [`output`](RunRef::output).
+    #[must_use]
+    pub fn within(self, span: Duration) -> RunRef<W> {
+        RunRef { entity: self.entity.within(span), ..self }
+    }
+
+    /// Starts the run. Returns false, and ignores `input`, if a run with this key exists.
+    ///
+    /// # Errors
+    /// The run was not started, or the outcome is unknown.
+    pub async fn start(&self, input: W::Input) -> Result<bool, Failed> {
+        self.entity.ask(Start(input)).await
+    }
+
+    /// Waits for the end of the run, and returns what its function has returned. The call also waits
+    /// while the run is stuck, or has no quorum.
+    ///
+    /// # Errors
+    /// The run has not started or has expired, or the node has stopped.
+    pub async fn output(&self) -> Result<Result<W::Output, WorkflowError>, Failed> {
+        // A future that moves to another thread is not part of a simulation.
+        AWAITED_OUTPUTS.set(AWAITED_OUTPUTS.get().wrapping_add(1));
+        scopeguard::defer!(AWAITED_OUTPUTS.set(AWAITED_OUTPUTS.get().wrapping_sub(1)));
+        let mut states = self.entity.watch();
+        loop {
+            let run = states.changed().await?;
+            if run.status() == RunStatus::NotStarted {
+                return Err(Failed::other(format!("{}/{} has not started", W::NAME, self.key)));
+            }
+            if let Some(output) = run.try_output() {
+                return output.map_err(Failed::other);
+            }
+        }
+    }
+
+    /// Returns where the run stands. The call waits while the run has no quorum.
+    ///
+    /// # Errors
+    /// The node has stopped.
+    pub async fn status(&self) -> Result<RunStatus, Failed> {
+        Ok(self.entity.watch().changed().await?.status())
+    }
+
+    /// Sends a signal, which is kept until the run waits for it. The run need not have started.
+    /// Returns false if it has ended.
+    ///
+    /// # Errors
+    /// The signal was not taken, or the outcome is unknown.
+    pub async fn signal<T>(&self, signal: Signal<T>, value: T) -> Result<bool, Failed>
+    where
+        T: Serialize + DeserializeOwned,
+    {
+        self.entity.ask(signal.message(&value)?).await
+    }
+
+    /// Fails the run's open steps, so that its function can compensate. Only the first cancellation
+    /// has an effect. Returns false unless the run is open.
+    ///
+    /// # Errors
+    /// The run was not cancelled, or the outcome is unknown.
+    pub async fn cancel(&self) -> Result<bool, Failed> {
+        self.entity.ask(Cancel).await
+    }
+
+    /// Ends the run at once, without compensation, even if it is stuck. Returns false unless the
+    /// run was open.
+    ///
+    /// # Errors
+    /// The run was not terminated, or the outcome is unknown.
+    pub async fn terminate(&self) -> Result<bool, Failed> {
+        self.entity.ask(Terminate).await
+    }
+}
