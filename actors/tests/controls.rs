@@ -311,10 +311,11 @@ fn scripted_recoveries_without_guards() {
 }
 
 /// The rules of catch-up, each with its scene and its symptom.
-const CATCH_UP_SCENES: [(Rule, Replication, Scene, &str); 13] = {
+const CATCH_UP_SCENES: [(Rule, Replication, Scene, &str); 14] = {
     use {Replication::*, catch_up_scenes::*};
     [
         (Rule::CopyKeepsTombstones, Quorum, a_record_arrives_after_its_deletion, "is back"),
+        (Rule::CopyKeepsTombstones, Quorum, a_record_arrives_after_a_missed_deletion, "is back"),
         (Rule::CopyKeepsTombstones, Chain, a_record_arrives_after_its_deletion, "is back"),
         (Rule::LateRepliesCount, Quorum, a_node_refills_over_a_slow_link, "is not refilled"),
         (Rule::LateRepliesCount, Quorum, pages_arrive_over_a_slow_link, "is not refilled"),

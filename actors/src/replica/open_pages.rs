@@ -3,6 +3,9 @@
 //!
 //! The writer collects no tombstone in them. A record that arrives after its key was deleted
 //! therefore meets the tombstone, however late it is. The sweep repeats the collection.
+//!
+//! The replica may also have missed the deletion. It therefore hides its absent floor from the
+//! sweep, which would take the missing row for a collected tombstone, and collect the others.
 
 use crate::broken::{Rule, is_broken};
 use parking_lot::Mutex;
@@ -29,9 +32,12 @@ impl OpenPages {
     }
 
     pub(super) fn contain(&self, key: &Key) -> bool {
-        let prefix = key.prefix();
-        let contains = |(first, last): &(u64, u64)| (*first..=*last).contains(&prefix);
+        self.overlap(key.prefix(), key.prefix())
+    }
+
+    pub(super) fn overlap(&self, from: u64, to: u64) -> bool {
+        let overlaps = |(first, last): &(u64, u64)| *first <= to && from <= *last;
         !is_broken(Rule::CopyKeepsTombstones)
-            && self.0.lock().iter().filter_map(Weak::upgrade).any(|open| open.iter().any(contains))
+            && self.0.lock().iter().filter_map(Weak::upgrade).any(|open| open.iter().any(overlaps))
     }
 }

@@ -739,7 +739,10 @@ impl Writer {
             Message::AskList(request) => {
                 let votes = self.admits_listing(from, (request.range, request.rpc), epoch)
                     && self.protocol.votes(request.range, request.rpc);
-                let absent_floor = self.protocol.absent_floor();
+                // The sweep of older releases decides by a listing.
+                let is_open = request.rpc.caller == callers::SWEEP
+                    && self.shared.open_pages.overlap(request.from, request.to);
+                let absent_floor = if is_open { 0 } else { self.protocol.absent_floor() };
                 // Most ranges of a small database have no row, and need no read of the store.
                 if request.rpc.caller == callers::SCAN && self.digests.rows(request.range) == 0 {
                     let (rpc, rows) = (request.rpc, Vec::new());
@@ -763,8 +766,9 @@ impl Writer {
                 if let Some(AskRows { rpc, range, keys }) = other.extension() {
                     let votes = self.admits_listing(from, (range, rpc), epoch)
                         && self.protocol.votes(range, rpc);
-                    let (rows, absent_floor) =
-                        (listing::rows(&self.store, keys)?, self.protocol.absent_floor());
+                    let is_open = keys.iter().any(|key| self.shared.open_pages.contain(key));
+                    let absent_floor = if is_open { 0 } else { self.protocol.absent_floor() };
+                    let rows = listing::rows(&self.store, keys)?;
                     return Ok(Some(Listed { rpc, rows, next: None, votes, absent_floor }.into()));
                 } else if let Some(AskGrid(request)) = other.extension() {
                     let digests = self.digests_of(from, &request, epoch);

@@ -22,6 +22,7 @@ macro_rules! scenes {
 
 scenes! {
     a_record_arrives_after_its_deletion: Quorum Chain,
+    a_record_arrives_after_a_missed_deletion: Quorum,
     a_node_refills_over_a_slow_link: Quorum Chain,
     pages_arrive_over_a_slow_link: Quorum Chain,
     a_peer_stalls_during_a_refill: Quorum,
