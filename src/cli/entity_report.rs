@@ -151,6 +151,11 @@ fn print(key: &str, report: &EntityReport) -> io::Result<()> {
     print_list("subscription", &report.subscriptions, |it| {
         (format!("{} as {}, at position {}", it.topic, it.message, it.position), &it.tries)
     })?;
+    print_list("open job", &report.jobs, |it| {
+        let input = it.payload.as_ref().map(|it| format!(" {}", it.text)).unwrap_or_default();
+        let when = it.due.map(|at| format!(", {}", due(at, *now))).unwrap_or_default();
+        (format!("{}{input} as {}{when}", it.name, it.key), &it.tries)
+    })?;
     warnings.iter().for_each(|warning| out::note(shown(warning)));
     Ok(())
 }
@@ -180,9 +185,10 @@ fn print_list<T>(
         let (text, Tries { tries, last_error, .. }) = describe(item);
         out::line(format!("  {}", printable(&text)))?;
         if *tries > 0 || last_error.is_some() {
-            let error = last_error.as_deref().unwrap_or("unknown").replace('\n', " ");
+            let error =
+                last_error.as_ref().map(|it| format!(", last error: {it}").replace('\n', " "));
             let tries = if *tries == 1 { "1 try".to_owned() } else { format!("{tries} tries") };
-            out::line(format!("    {RED}{tries}{PLAIN}, last error: {}", printable(&error)))?;
+            out::line(format!("    {tries}{RED}{}{PLAIN}", printable(&error.unwrap_or_default())))?;
         }
     }
     match count.saturating_sub(items.len()) {

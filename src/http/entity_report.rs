@@ -3,12 +3,13 @@
 //! Each text and list has a limit, so a report stays below the size that a client accepts. The JSON
 //! is a stable interface: fields may only be added.
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use simpledynamo_actors::entity::payload::{Payload, clipped};
 use simpledynamo_data::{
     entity::{
         DeliveryKind, END_TIMER, EntityTypes, OutgoingMessage, SpanId, Timer, jobs, names, pause,
-        subscriptions::Cursor, topics,
+        subscriptions::Cursor, topics, typed_jobs,
     },
     types::{StoredEntity, entity::DeliveryState},
 };
@@ -35,6 +36,8 @@ pub(crate) struct EntityReport {
     pub(crate) timers: Listed<TimerReport>,
     pub(crate) outgoing: Listed<MessageReport>,
     pub(crate) subscriptions: Listed<SubscriptionReport>,
+    /// The open typed jobs.
+    pub(crate) jobs: Listed<JobReport>,
     /// The parts that are left out, and why.
     pub(crate) warnings: Vec<String>,
 }
@@ -42,7 +45,7 @@ pub(crate) struct EntityReport {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Listed<T> {
     pub(crate) count: usize,
-    /// The first entries. Those that have failed come first.
+    /// The first entries. Messages that have failed come first.
     pub(crate) items: Vec<T>,
 }
 
@@ -61,7 +64,7 @@ pub(crate) struct RowReport {
     pub(crate) value: Payload,
 }
 
-/// The failed tries of a stored message.
+/// The failed tries of a stored message, or the started tries of a job.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Tries {
     /// The span id, which `dynamo flow --request` takes.
@@ -104,8 +107,27 @@ pub(crate) struct SubscriptionReport {
     pub(crate) tries: Tries,
 }
 
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct JobReport {
+    pub(crate) name: String,
+    pub(crate) key: String,
+    /// The whole key.
+    #[serde(skip)]
+    pub(super) stored_key: Bytes,
+    /// `None`, like `due`, if the job is still in the outbox or cannot be read.
+    pub(crate) payload: Option<Payload>,
+    /// The time of the next try. For a running job, that is the end of its lease.
+    pub(crate) due: Option<u64>,
+    #[serde(flatten)]
+    pub(crate) tries: Tries,
+}
+
 pub(super) fn name(bytes: &[u8]) -> String {
     clipped(&String::from_utf8_lossy(bytes), NAME_BYTES_MAX)
+}
+
+fn job_name(key: &[u8]) -> Option<String> {
+    Some(name(jobs::names(key)?.0.trim_start_matches(typed_jobs::NAME_PREFIX).as_bytes()))
 }
 
 impl<T> Listed<T> {
@@ -138,12 +160,13 @@ impl TimerReport {
 impl MessageReport {
     fn of(outgoing: &OutgoingMessage) -> MessageReport {
         let OutgoingMessage { to, message, body, not_before, delivery, .. } = outgoing;
-        let job = jobs::names(to);
+        let job = job_name(to);
         let kind = if job.is_some() { DeliveryKind::Job } else { outgoing.kind };
+        let is_cancellation = job.is_some() && message == typed_jobs::CANCEL;
         MessageReport {
-            kind: kind.name().to_owned(),
+            kind: if is_cancellation { "cancel" } else { kind.name() }.to_owned(),
             to: name(to),
-            message: name(job.map_or(&message[..], |(job, _)| job.as_bytes())),
+            message: job.unwrap_or_else(|| name(message)),
             payload: Payload::of_message(kind, to, body, PAYLOAD_BYTES_MAX),
             due: (*not_before > 0).then_some(*not_before),
             tries: Tries::of(*delivery),
@@ -162,6 +185,33 @@ impl SubscriptionReport {
     }
 }
 
+impl JobReport {
+    fn of(open: &Timer) -> JobReport {
+        JobReport {
+            name: job_name(&open.name).unwrap_or_default(),
+            key: name(&open.name),
+            stored_key: open.name.clone(),
+            payload: None,
+            due: None,
+            tries: Tries::of(open.delivery),
+        }
+    }
+
+    /// Adds the parts that are stored under the job's own key.
+    pub(super) fn add_record(&mut self, mut job: StoredEntity) {
+        pause::resume(&mut job);
+        let Some(timer) = job.timers.first() else { return };
+        let error = clipped(&String::from_utf8_lossy(&timer.body), PAYLOAD_BYTES_MAX);
+        self.payload = Some(Payload::of_value(&job.state, PAYLOAD_BYTES_MAX));
+        self.due = Some(timer.at);
+        self.tries = Tries {
+            tries: job.version,
+            last_error: Some(error).filter(|it| !it.is_empty()),
+            ..Tries::of(timer.delivery)
+        };
+    }
+}
+
 /// Prefers the program's own format, which has the current fields and readable forms.
 fn state(key: &[u8], entity: &StoredEntity, types: EntityTypes) -> Payload {
     let known = names(key).and_then(|(type_name, _)| types.find(type_name));
@@ -172,12 +222,13 @@ fn state(key: &[u8], entity: &StoredEntity, types: EntityTypes) -> Payload {
 }
 
 impl EntityReport {
-    /// Reports all that an entity's header has, which excludes its rows and its last errors.
+    /// Reports all that an entity's header has, which excludes rows, last errors and the records of jobs.
     pub(super) fn of(key: &[u8], mut entity: StoredEntity, types: EntityTypes, now: u64) -> Self {
         let paused = pause::resume(&mut entity);
         entity.timers.sort_by_key(|timer| timer.at);
-        let (subscriptions, timers) =
-            entity.timers.iter().partition(|it| topics::is_topic(&it.name));
+        let (jobs, timers): (_, Vec<_>) =
+            entity.timers.iter().partition(|it| jobs::is_job(&it.name));
+        let (subscriptions, timers) = timers.into_iter().partition(|it| topics::is_topic(&it.name));
         let has_failed = |timer: &&Timer| timer.delivery.failures > 0;
         let outgoing = entity.outbox.iter().collect();
         EntityReport {
@@ -189,6 +240,7 @@ impl EntityReport {
             timers: Listed::of(timers, has_failed, TimerReport::of),
             outgoing: Listed::of(outgoing, |it| it.not_before > 0, MessageReport::of),
             subscriptions: Listed::of(subscriptions, has_failed, SubscriptionReport::of),
+            jobs: Listed::of(jobs, has_failed, JobReport::of),
             warnings: Vec::new(),
         }
     }
@@ -208,7 +260,6 @@ impl EntityReport {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bytes::Bytes;
     use simpledynamo_data::entity::subscriptions;
 
     #[test]

@@ -7,13 +7,17 @@ use crate::{
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use simpledynamo::{Answer, Cx, Handle, Published, Ring, Table, Topic, entity};
+use simpledynamo::{
+    Answer, Cx, Handle, Job, JobAnswer, JobCx, JobError, Published, RetryPolicy, Ring, Table,
+    Topic, entity,
+};
 use std::time::Duration;
 
 const IDS: [u32; 3] = [1, 2, 3];
 const HOSTILE: &str = "\x1b[2J\u{9b}";
 const LINES: Table<u32, String> = Table::new("lines");
 const NEWS: Topic<String> = Topic::new("news");
+const CHARGE: Job<u64, ()> = Job::new("charge");
 
 #[derive(Default, Serialize, Deserialize)]
 struct Order {
@@ -29,6 +33,7 @@ struct Break {
     why: String,
 }
 type Broken = Answer<Order, Break>;
+type Charged = JobAnswer<()>;
 type News = Published<String>;
 
 impl Handle<Open> for Order {
@@ -38,6 +43,7 @@ impl Handle<Open> for Order {
         (0..120).for_each(|line| cx.table(LINES).put(line, format!("{HOSTILE}{line}")));
         cx.set_timer("deadline", Duration::from_secs(3_600), Break { why: "late".to_owned() });
         cx.subscribe(NEWS, "all");
+        cx.start_job(CHARGE, 900);
     }
 }
 
@@ -62,6 +68,15 @@ impl Handle<Broken> for Order {
     fn handle(&mut self, _: Broken, _: &mut Cx<Self>) {}
 }
 
+impl Handle<Charged> for Order {
+    type Reply = ();
+    fn handle(&mut self, _: Charged, _: &mut Cx<Self>) {}
+}
+
+async fn charge(_: u64, _: JobCx) -> Result<(), JobError> {
+    Err(format!("no bank{HOSTILE}").into())
+}
+
 impl Handle<News> for Order {
     type Reply = ();
     fn handle(&mut self, news: News, _: &mut Cx<Self>) {
@@ -69,13 +84,15 @@ impl Handle<News> for Order {
     }
 }
 
-entity!(Order as "order": Open, Jam, Break, Broken, News);
+entity!(Order as "order": Open, Jam, Break, Broken, Charged, News);
 
 /// Starts nodes with a password, and opens `order/7`.
 fn start() -> (LocalNodes, Vec<Ring>) {
     let cluster = LocalNodes::configure(&IDS, "password = \"sesame\"");
     let open = || Ring::open(cluster.path("cluster.toml")).unwrap().data_dir(cluster.path("data"));
-    let nodes = IDS.map(|id| open().with::<Order>().join(id).unwrap()).to_vec();
+    let program =
+        || open().with::<Order>().worker(CHARGE, charge).retry("charge", RetryPolicy::forever());
+    let nodes = IDS.map(|id| program().join(id).unwrap()).to_vec();
     runtime().block_on(ask_until_handled::<Order, _>(&nodes[0], "7", "open", || Open));
     (cluster, nodes)
 }
@@ -106,7 +123,11 @@ fn report_at(cluster: &LocalNodes, node: &str, user: &str, key: &str) -> (u16, V
 #[test]
 fn an_entity_is_shown_as_text_and_in_pages() {
     let (cluster, _nodes) = start();
+    cluster.until("entities show order/7", |text| text.contains("last error: no bank"));
     let report = parsed(&cluster, "entities show order/7 --json");
+    let job = &report["jobs"]["items"][0];
+    assert_eq!((&job["name"], value(&job["payload"])), (&json!("charge"), json!(900)));
+    assert_ne!(job["tries"], 0);
     assert_eq!(value(&report["state"]), json!({"note": HOSTILE}));
     let lines = &report["tables"][0];
     assert_eq!((&lines["count"], lines["rows"].as_array().unwrap().len()), (&json!(120), 10));
@@ -118,6 +139,7 @@ fn an_entity_is_shown_as_text_and_in_pages() {
         "110 more: --table lines --from 10",
         "1 timer\n  deadline: Break {\"why\": \"late\"}, due in",
         "no outgoing messages",
+        "1 open job\n  charge 900 as @job/",
         "@topic/news/all as News, at position 0",
     ] {
         assert!(text.contains(part), "{part}: {text}");
@@ -170,8 +192,9 @@ fn failing_work_has_its_tries_and_errors_and_then_a_payload() {
         let (_, report) = report_at(&cluster, "2", "app:pw", "order/7");
         (report["timers"]["items"][0]["tries"].as_u64()? > 0).then_some(report)
     });
-    assert!(!restricted.to_string().contains("panicked"), "{restricted}");
-    assert!(restricted["warnings"][0].as_str().unwrap().contains("every key"), "{restricted}");
+    let restricted = restricted.to_string();
+    assert!(!restricted.contains("panicked") && !restricted.contains("no bank"), "{restricted}");
+    assert!(restricted.contains("every key") && restricted.contains("NOPERM"), "{restricted}");
     assert_eq!(report_at(&cluster, "2", "app:pw", "order/other").0, 403);
 
     for (kind, retryable, payload) in [

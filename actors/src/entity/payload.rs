@@ -4,7 +4,9 @@
 
 use super::encoding::to_json;
 use serde::{Deserialize, Serialize, de::IgnoredAny};
-use simpledynamo_data::entity::{DeliveryKind, is_sink, subscriptions::TopicGap, topics};
+use simpledynamo_data::entity::{
+    DeliveryKind, is_sink, jobs, subscriptions::TopicGap, topics, typed_jobs::JobEnd,
+};
 use simpledynamo_data::value::database::Database;
 
 /// The JSON is a stable interface: fields may only be added.
@@ -53,7 +55,7 @@ impl Payload {
         } else if is_sink(to) {
             Some(string(&String::from_utf8_lossy(body)))
         } else if kind == DeliveryKind::Answer {
-            answer(body, bytes_max)
+            job_answer(body, bytes_max).or_else(|| answer(body, bytes_max))
         } else {
             to_json(body, bytes_max).or_else(|| published(body))
         };
@@ -89,6 +91,16 @@ fn answer(body: &[u8], bytes_max: usize) -> Option<String> {
     Some(format!(r#"{{"from": {}, "message": {message}, "reply": {reply}}}"#, string(from)))
 }
 
+/// The body of a [`JobAnswer`](super::JobAnswer).
+fn job_answer(body: &[u8], bytes_max: usize) -> Option<String> {
+    let (job, end, payload, _tries) = whole::<(&str, usize, &[u8], u64)>(body)?;
+    let result = match JobEnd::ALL.get(end).filter(|_| jobs::is_job(job.as_bytes()))? {
+        JobEnd::Succeeded => format!(r#"{{"Ok": {}}}"#, value(payload, bytes_max)),
+        end => format!(r#"{{"{end:?}": {}}}"#, string(&String::from_utf8_lossy(payload))),
+    };
+    Some(format!(r#"{{"id": {}, "result": {result}}}"#, string(job)))
+}
+
 /// The body of a [`Published`](super::Published), which only a dead letter stores.
 fn published(body: &[u8]) -> Option<String> {
     let (message, _, _, _) = whole::<(Result<&str, TopicGap>, &str, &str, u64)>(body)?;
@@ -100,6 +112,7 @@ mod tests {
     use super::*;
     use crate::entity::{check_decoding, decode_without, encoding::encode_with_defaults};
     use proptest::prelude::*;
+    use simpledynamo_data::entity::typed_jobs::answer_body;
 
     #[derive(Serialize, Deserialize)]
     struct Card {
@@ -117,9 +130,11 @@ mod tests {
         let answer = postcard::to_stdvec(&("b", card("x"), Err::<(), _>("no"))).unwrap();
         let published = postcard::to_stdvec(&(Ok::<_, ()>("[7]"), "t", "a", 5_u64)).unwrap();
         let answered = r#"{"from": "b", "message": {"owner": "x"}, "reply": {"Err": "no"}}"#;
+        let ended = answer_body(b"@job/@j/1", JobEnd::Succeeded, &card("x"), 1);
         for (kind, to, body, text) in [
             (Send, "a/b", &card("x")[..], r#"{"owner": "x"}"#),
             (Answer, "a/b", &answer, answered),
+            (Answer, "a/b", &ended, r#"{"id": "@job/@j/1", "result": {"Ok": {"owner": "x"}}}"#),
             (Send, "a/b", &published, "[7]"),
             (Send, "@topic/t/a", b"100 {\"a b\":1}", "{\"a b\":1}"),
             (Send, "@log", b"a\nb", r#""a\nb""#),

@@ -30,7 +30,7 @@ function list(title, { count, items }, titles, cells) {
 }
 
 /** @param {EntityReport} report */
-const lists = ({ paused, timers, outgoing, subscriptions, warnings }) => [
+const lists = ({ paused, timers, outgoing, subscriptions, jobs, warnings }) => [
   ...(paused ? [el("p", {}, "A restore has paused this entity.")] : []),
   list("Timers", timers, ["Message", "Name", "Payload", "Due (UTC)"], (timer) => [
     text(timer.message), text(timer.name ?? "–"), payload(timer.payload),
@@ -39,6 +39,8 @@ const lists = ({ paused, timers, outgoing, subscriptions, warnings }) => [
     text(`${message.kind} ${message.message}`), code(message.to), payload(message.payload), message.due ? time(message.due) : "now"]),
   list("Subscriptions", subscriptions, ["Topic", "Message", "Position"], (subscription) => [
     code(subscription.topic), text(subscription.message), number(subscription.position)]),
+  list("Open jobs", jobs, ["Job", "Key", "Input", "Due (UTC)"], (job) => [
+    text(job.name), code(job.key), job.payload ? payload(job.payload) : "–", job.due === null ? "–" : time(job.due)]),
   ...warnings.map((warning) => el("p", { class: "hint" }, text(warning))),
 ];
 

@@ -509,6 +509,7 @@ async function entities(browser) {
         timers: { count: 70, items: [{ ...failed, name: hostile, due: 0, period_millis: 5000 }] },
         outgoing: { count: 1, items: [{ ...failed, kind: "ask", to: hostile, due: null }] },
         subscriptions: { count: 0, items: [] },
+        jobs: { count: 1, items: [{ ...failed, name: "charge", key: hostile, due: 0 }] },
         warnings: [hostile],
       },
     };
@@ -520,6 +521,7 @@ async function entities(browser) {
     const cells = await texts("#pending-work td");
     const timer = [HOSTILE, HOSTILE, `${JSON.stringify(HOSTILE)}\\xe2\\x80\\xae`, "1970-01-01 00:00:00, every 5 s", "2", HOSTILE];
     assert(cells.slice(0, 6).join("|") === timer.join("|"), cells.join("|"));
+    assert(cells.includes("charge"), "no job");
     assert((await texts("#pending-work caption"))[0] === "Timers: 70, of which 1 are shown", "no count");
     assert((await texts("#pending-work img")).length === 0, "markup was interpreted");
   });

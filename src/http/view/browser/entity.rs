@@ -9,7 +9,7 @@ use crate::{
     http::{
         auth::Access,
         client,
-        entity_report::{EntityReport, PAYLOAD_BYTES_MAX, RowReport, TableReport, name},
+        entity_report::{EntityReport, JobReport, PAYLOAD_BYTES_MAX, RowReport, TableReport, name},
     },
     users::User,
 };
@@ -24,7 +24,7 @@ use simpledynamo_actors::{
     entity::payload::Payload,
     flow::{Span, span_id},
 };
-use simpledynamo_data::{frame::Frame, types::StoredEntity};
+use simpledynamo_data::{frame::Frame, types::StoredEntity, value::database::Database};
 use std::{
     collections::BTreeSet,
     sync::Arc,
@@ -60,7 +60,7 @@ pub(in crate::http) async fn entity(
 }
 
 /// Reads the entity at `key` without its rows.
-async fn header(commands: &UserCommands, key: &[u8]) -> Browsed<Option<StoredEntity>> {
+pub(super) async fn header(commands: &UserCommands, key: &[u8]) -> Browsed<Option<StoredEntity>> {
     match commands.call(&[b"DYNAMO", b"INSPECT", key]).await? {
         Frame::Nil => Ok(None),
         Frame::Bulk(header) => {
@@ -82,6 +82,7 @@ async fn read(
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis().try_into().unwrap_or(u64::MAX);
     let mut report = EntityReport::of(key, entity, state.settings.entities, now);
     add_tables(commands, key, &query, &mut report).await?;
+    add_jobs(commands, &mut report).await;
     if may_read_spans {
         add_errors(state, &mut report).await;
     }
@@ -124,6 +125,23 @@ async fn add_tables(
         let rows = (first..).zip(rows).map(row).collect::<Browsed<_>>()?;
         let value::TableSummary { name, key_type, rows: count } = table;
         report.tables.push(TableReport { name, key_type, count, rows });
+    }
+    Ok(())
+}
+
+/// A job has a key of its own, in database 0, whose replicas may be down while the entity's are not.
+async fn add_jobs(commands: &UserCommands, report: &mut EntityReport) {
+    let (client, user) = (commands.client.clone(), Arc::clone(&commands.user));
+    let commands = UserCommands { client, user, database: Database::ZERO };
+    let added = join_all(report.jobs.items.iter_mut().map(|job| add_job(&commands, job))).await;
+    if let Some(BrowseError(_, why)) = added.into_iter().find_map(Result::err) {
+        report.warnings.push(format!("a job cannot be read: {why}"));
+    }
+}
+
+async fn add_job(commands: &UserCommands, job: &mut JobReport) -> Browsed<()> {
+    if let Some(record) = header(commands, &job.stored_key).await? {
+        job.add_record(record);
     }
     Ok(())
 }
