@@ -228,6 +228,27 @@ groups:
           summary: "an entity's handler has crashed or hung"
           description: "`dynamo status` names the message type. After a fix, run `dynamo entities release TYPE/MESSAGE`."
 
+      - alert: DynamoWorkflowRunsStuck
+        expr: max by (job, workflow) (dynamo_workflow_runs_stuck) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} runs of {{ $labels.workflow }} wait for a fix"
+          description: "`dynamo workflows list --status stuck` names the causes. The runs continue after a deploy that fixes them."
+
+      # A node's own count jumps when it becomes a replica of the counts, so `increase` would mislead.
+      - alert: DynamoWorkflowRunsFailed
+        expr: >-
+          max by (job, workflow) (dynamo_workflow_runs_failed_total)
+          - max by (job, workflow) (max_over_time(dynamo_workflow_runs_failed_total[1h] offset 15m)) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} runs of {{ $labels.workflow }} have failed within 15 minutes"
+          description: "`dynamo workflows list --status failed` names the errors. Raise the threshold for a workflow whose errors are normal outcomes."
+
       - alert: DynamoEntityMessagesWaiting
         expr: max by (job, entity) (min_over_time(dynamo_entity_waiting_keys[5m])) > 100
         for: 5m

@@ -69,7 +69,7 @@ pub(super) async fn run(
     }
     if arguments.json {
         let EntityOverview { types, missing, backlogs, .. } = &overview;
-        let Backlogs { jobs, subscribers, warnings } = backlogs;
+        let Backlogs { jobs, subscribers, warnings, .. } = backlogs;
         let json = json!({
             "types": types, "missing": missing, "faults": faults,
             "jobs": jobs, "subscribers": subscribers, "warnings": warnings,

@@ -5,10 +5,9 @@ use super::{
     entity_faults::{date, shown},
     keys::InDatabase,
     out::{self, BOLD, PLAIN, RED},
-    status::{self, PolledNode, WRONG_PASSWORD},
+    view_client::ViewClient,
 };
 use crate::{
-    client::http::get_via,
     common::{
         plural::plural,
         printable::{printable, printable_json, printable_lines, quoted},
@@ -20,13 +19,9 @@ use crate::{
     },
 };
 use clap::Args;
-use serde::{Serialize, de::DeserializeOwned};
-use simpledynamo_protocol::ring::NodeId;
-use std::{io, time::Duration};
-use tokio::time::timeout;
+use serde::Serialize;
+use std::io;
 
-/// Longer than a node works on a request of the key browser.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(35);
 /// Times from the year 10000 on stand for "never".
 const DATES_END: u64 = 253_402_300_800_000;
 
@@ -62,48 +57,11 @@ pub(super) async fn run(
     if let Some(table) = table {
         path += &format!("&table={}&from={from}", hex::encode(table.as_bytes()));
     }
-    let report: Option<EntityReport> = fetch(cluster, paths, type_name, &path).await?;
+    let report: Option<EntityReport> =
+        ViewClient::new(cluster, paths).await?.get(type_name, &path).await?;
     let missing = || Failure::new(format!("there is no entity {}", quoted(key.as_bytes())));
     let report = report.ok_or_else(missing)?;
     if *json { print_json(&report) } else { Ok(print(key, &report)?) }
-}
-
-/// Reads `path` from the first node that can answer it. The nodes with the entity type come first.
-pub(super) async fn fetch<T: DeserializeOwned>(
-    cluster: &Cluster,
-    paths: &ClusterPaths,
-    type_name: &str,
-    path: &str,
-) -> Result<T, Failure> {
-    let mut polled = status::all(cluster, paths).await?;
-    let is_rejected = polled.iter().any(PolledNode::rejects_password);
-    polled.retain(|node| node.status.is_some());
-    if polled.is_empty() {
-        let why = if is_rejected { WRONG_PASSWORD } else { "no node answers; see `dynamo status`" };
-        return Err(Failure::new(why));
-    }
-    polled.sort_by_key(|node| {
-        let entities = node.status.as_ref().and_then(|page| page.entities.as_ref());
-        (node.state != "serving", !entities.is_some_and(|it| it.types.contains_key(type_name)))
-    });
-    let passwords = cluster.passwords();
-    let mut failures = String::new();
-    for PolledNode { id, .. } in polled {
-        let node = cluster.node(NodeId(id))?;
-        let why = match timeout(RESPONSE_TIMEOUT, get_via(node, node.http, path, &passwords)).await
-        {
-            Ok(Ok(response)) => match response.status() {
-                "200" => return Ok(serde_json::from_str(&response.body).map_err(io::Error::from)?),
-                "400" | "403" | "409" => return Err(Failure::new(shown(response.body.trim_end()))),
-                "404" => "its release is too old".to_owned(),
-                _ => shown(response.body.trim_end()),
-            },
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => "no answer in time".to_owned(),
-        };
-        failures += &format!("\n  {id}: {why}");
-    }
-    Err(Failure::new(format!("no node can serve the request{failures}")))
 }
 
 pub(super) fn print_json(value: &impl Serialize) -> Result<(), Failure> {
@@ -118,7 +76,7 @@ pub(super) fn duration(millis: u64) -> String {
     format!("{} {unit}", (millis as f64 / size as f64).round())
 }
 
-fn due(at: u64, now: u64) -> String {
+pub(super) fn due(at: u64, now: u64) -> String {
     match at.checked_sub(now) {
         _ if at >= DATES_END => "never due".to_owned(),
         Some(wait) => format!("due in {} ({} UTC)", duration(wait), date(at)),

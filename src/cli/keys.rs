@@ -113,14 +113,14 @@ pub(super) async fn call(cluster: &Cluster, arguments: &CallArguments) -> Result
     }
 }
 
-fn unexpected(reply: &Reply) -> Result<(), Failure> {
+pub(super) fn unexpected<T>(reply: &Reply) -> Result<T, Failure> {
     let Reply::Error(text) = reply else {
         return Err(Failure::new(format!("unexpected reply {reply:?}: is this a dynamo node?")));
     };
     Err(Failure::new(text))
 }
 
-async fn send(
+pub(super) async fn send(
     cluster: &Cluster,
     InDatabase { db }: InDatabase,
     command: &[&[u8]],

@@ -50,6 +50,8 @@ mod stop;
 mod top;
 mod torture;
 mod up;
+mod view_client;
+mod workflows;
 
 use crate::{
     api::{Joining, Registrations},
@@ -217,6 +219,9 @@ enum Command {
     Call(keys::CallArguments),
     /// List entity types with their nodes, rates, waiting messages and quarantine, or show one entity.
     Entities(entities::EntitiesArguments),
+    /// Start, await, signal, cancel, list and draw the runs of workflows.
+    #[command(after_help = workflows::EXAMPLES)]
+    Workflows(workflows::WorkflowsArguments),
     /// List, retry or drop the messages, timers and jobs that have failed too often.
     DeadLetters(dead_letters::DeadLettersArguments),
     /// Write one moment of the running cluster to an RDB file for `dynamo restore` or Redis.
@@ -268,6 +273,7 @@ impl Command {
             Command::AcceptLoss(_)
                 | Command::Status(_)
                 | Command::Entities(_)
+                | Command::Workflows(_)
                 | Command::DeadLetters(_)
                 | Command::Backup(_)
                 | Command::Restore(_)
@@ -459,6 +465,7 @@ fn with_cluster(
         Command::Logs(arguments) => logs::run(cluster, paths, &arguments),
         Command::Call(arguments) => in_runtime(keys::call(cluster, &arguments)),
         Command::Entities(arguments) => in_runtime(entities::run(cluster, paths, &arguments)),
+        Command::Workflows(arguments) => in_runtime(workflows::run(cluster, paths, &arguments)),
         Command::DeadLetters(arguments) => in_runtime(dead_letters::run(cluster, &arguments)),
         Command::Del(arguments) => in_runtime(keys::del(cluster, &arguments)),
     }

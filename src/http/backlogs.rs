@@ -1,6 +1,10 @@
 //! Backlogs: the jobs and the subscribers that wait, at one node and summed over all nodes.
 
-use super::{EntityStatus, HttpState, StatusPage, exposition::Exposition};
+use super::{
+    EntityStatus, HttpState, StatusPage,
+    exposition::Exposition,
+    run_counts::{self, CountsByWorkflow},
+};
 use crate::common::plural::plural;
 use serde::{Deserialize, Serialize};
 use simpledynamo_actors::common::clock::Clock;
@@ -66,6 +70,7 @@ pub(super) fn job_figures(
 pub(crate) struct Backlogs {
     pub(crate) jobs: BTreeMap<String, JobFigures>,
     pub(crate) subscribers: Vec<SubscriberLag>,
+    pub(crate) workflows: CountsByWorkflow,
     pub(crate) warnings: Vec<String>,
 }
 
@@ -99,9 +104,15 @@ impl Backlogs {
         let replicas = replicas.max(1) as u64;
         jobs.values_mut().for_each(|it| it.waiting = it.waiting.div_ceil(replicas));
         lags.values_mut().for_each(|it| it.subscribers = it.subscribers.div_ceil(replicas));
-        let mut all =
-            Backlogs { jobs, subscribers: lags.into_values().collect(), warnings: Vec::new() };
+        let workflows = run_counts::of_cluster(nodes.clone().flatten());
+        let mut all = Backlogs {
+            jobs,
+            subscribers: lags.into_values().collect(),
+            workflows,
+            warnings: Vec::new(),
+        };
         all.warnings = all.find_warnings(nodes.clone());
+        all.warnings.extend(run_counts::warnings(&all.workflows));
         all.warnings.extend(nodes.flatten().any(|status| status.paused).then(|| PAUSED.to_owned()));
         all
     }
@@ -188,6 +199,7 @@ fn names_without_worker<'a>(
 }
 
 pub(super) fn metrics(out: &mut Exposition, status: &EntityStatus) {
+    run_counts::metrics(out, &status.workflows);
     if !status.job_figures.is_empty() {
         job_metrics(out, &status.job_figures);
     }

@@ -6,6 +6,7 @@
 use super::{
     HttpState, RESPONSE_TIMEOUT, StatusPage,
     backlogs::{self, Backlogs, JobFigures},
+    run_counts::{self, CountsByWorkflow},
     view::elements,
 };
 use crate::{
@@ -47,6 +48,9 @@ pub struct EntityStatus {
     pub job_figures: BTreeMap<String, JobFigures>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub subscriber_lags: Vec<SubscriberLag>,
+    /// The failed and the stuck runs by workflow. 0 unless the node is a replica of their counts.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub workflows: CountsByWorkflow,
 }
 
 impl EntityStatus {
@@ -66,7 +70,12 @@ impl EntityStatus {
         let jobs = Some(state.node.metrics.job_names.lock().clone());
         let waiting = (state.node.waiting)();
         let subscriber_lags = state.node.metrics.subscriber_lags.lock().clone();
+        let runs = read(&run_counts::key()).await;
         EntityStatus {
+            workflows: run_counts::of_node(
+                state.settings.entities,
+                runs.as_ref().map(|it| &it.datum),
+            ),
             types: types.collect(),
             jobs,
             job_figures: backlogs::job_figures(state, &waiting),

@@ -493,6 +493,7 @@ mod tests {
                 waiting: [("counter".to_owned(), 2)].into(),
                 job_figures: [("mail".to_owned(), Default::default())].into(),
                 subscriber_lags: vec![Default::default()],
+                workflows: [("checkout".to_owned(), Default::default())].into(),
                 ..EntityStatus::default()
             },
             remote_actors: &[RemoteActorRow {

@@ -30,6 +30,8 @@ mod overload;
 mod ready;
 mod remote_actors;
 mod ring_waits;
+mod run_counts;
+pub(crate) mod run_report;
 mod site;
 mod status;
 mod verdict;

@@ -17,7 +17,7 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 const IMAGE: &str = "image/svg+xml";
 
 /// Path, content type and contents.
-pub(super) const FILES: [(&str, &str, &str); 17] = [
+pub(super) const FILES: [(&str, &str, &str); 19] = [
     ("/", HTML, include_str!("site/index.html")),
     ("/site/page.css", CSS, include_str!("site/page.css")),
     ("/site/icon.svg", IMAGE, include_str!("site/icon.svg")),
@@ -28,6 +28,8 @@ pub(super) const FILES: [(&str, &str, &str); 17] = [
     ("/site/actors.js", SCRIPT, include_str!("site/actors.js")),
     ("/site/entities.js", SCRIPT, include_str!("site/entities.js")),
     ("/site/entity.js", SCRIPT, include_str!("site/entity.js")),
+    ("/site/workflows.js", SCRIPT, include_str!("site/workflows.js")),
+    ("/site/pager.js", SCRIPT, include_str!("site/pager.js")),
     ("/site/keys.js", SCRIPT, include_str!("site/keys.js")),
     ("/site/browser.js", SCRIPT, include_str!("site/browser.js")),
     ("/site/find.js", SCRIPT, include_str!("site/find.js")),

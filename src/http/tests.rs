@@ -255,6 +255,8 @@ async fn foreign_host_headers_see_no_keys() {
         "/view/keys",
         "/view/value?key=61",
         "/view/entity?key=61",
+        "/view/runs?workflow=61",
+        "/view/run?key=61",
         "/view/history",
     ] {
         assert_eq!(fetch(address, path, "Host: evil.example\r\n").await.0, 421, "{path}");

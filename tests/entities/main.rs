@@ -54,6 +54,7 @@ mod support;
 #[path = "../../actors/tests/fixtures/versions.rs"]
 #[allow(dead_code, reason = "the simulations deploy the other versions")]
 mod versions;
+mod workflows;
 
 const IDS: [u32; 5] = [5554, 5556, 5558, 5560, 5562];
 /// The environment variable that gives a child process its node id.

@@ -45,11 +45,11 @@ const lists = ({ paused, timers, outgoing, subscriptions, jobs, warnings }) => [
 ];
 
 /**
- * @param {Record<string, string>} query The database, and the key in hex.
+ * @param {Record<string, string>} query The key in hex, and optionally its database.
  * @returns {HTMLElement} An element that gets its contents later.
  */
 export function pendingWork(query) {
-  const root = el("div", { id: "pending-work" });
+  const root = el("div", { class: "pending-work" });
   (async () => {
     try {
       const answer = await fetch(`/view/entity?${new URLSearchParams(query)}`);

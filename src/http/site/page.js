@@ -10,6 +10,7 @@ import { requests } from "./requests.js";
 import { Ring } from "./ring.js";
 import { el, micros, number, say, standing } from "./text.js";
 import { showVerdict } from "./verdict.js";
+import { workflows } from "./workflows.js";
 
 // Silence of the stream, normally four words a second, after which the page says that it is old.
 const SILENCE_MILLIS = 1000;
@@ -26,6 +27,7 @@ const charts = [
   ["peer-messages", "peer_messages_per_second", number, 10],
 ].map(([id, ...rest]) => new Chart($(id), $(`${id}-now`), ...rest));
 const updateEntities = entities($("entities"));
+const updateWorkflows = workflows($("workflows"));
 keyFinder($("find"), $("found"), ring);
 let stream = null;
 
@@ -65,6 +67,7 @@ function show() {
   showActors($("actors"), view.nodes);
   showSingletons($("singletons"), view.nodes);
   if (user.all_keys) updateEntities(view.nodes);
+  updateWorkflows(view.nodes);
   const now = performance.now();
   charts.forEach((chart) => chart.add(now, view.nodes, view.nodes.map(load)));
   announce();

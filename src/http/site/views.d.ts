@@ -61,6 +61,42 @@ export interface EntityReport {
   warnings: string[];
 }
 
+export interface RunSummary {
+  status: string;
+  began: number | null;
+  ended: number | null;
+  error: string | null;
+}
+
+export interface RunsPage {
+  runs: (RunSummary & { run: string })[];
+  next: string | null;
+}
+
+export interface Step {
+  name: string;
+  kind: string;
+  target: string;
+  began: number;
+  ended: number | null;
+  deadline: number | null;
+  is_dropped: boolean;
+  result: string | null;
+  error: string | null;
+}
+
+export interface StepsPage extends RunSummary {
+  version: number;
+  now: number;
+  input: string | null;
+  output: string | null;
+  is_cancel_requested: boolean;
+  waiting_signals: string[];
+  step_count: number;
+  steps: Step[];
+  next: string | null;
+}
+
 export interface SingletonEvent {
   at: number;
   token: number;
@@ -72,7 +108,7 @@ export interface NodeView {
   id: number;
   error: string | null;
   status?: {
-    entities?: { types?: object; waiting?: object; dead_letters?: number; quarantined?: number };
+    entities?: { types?: object; waiting?: object; dead_letters?: number; quarantined?: number; workflows?: Record<string, { stuck: number; failed: number }> };
     remote_actors?: { name: string; state: string; restarts: number; inbox: number; received: number; rejected: number; warning: string | null; events?: SingletonEvent[] }[];
   } | null;
 }

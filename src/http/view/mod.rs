@@ -8,7 +8,7 @@
 //! |---|---|
 //! | [`ring`] | the verdict and the status of all nodes, as server-sent events |
 //! | [`history`] | the recent load of all nodes |
-//! | [`browser`] | keys and values, as far as the user may read them |
+//! | [`browser`] | keys, values, entities and runs, as far as the user may read them |
 //! | [`user`] | the user's rights, and the login |
 //! | [`entities`] | entity types, quarantine and dead letters |
 //! | [`keys`] | a key's replicas and their records |
@@ -40,6 +40,8 @@ pub(super) fn user_routes() -> Router<HttpState> {
         .route("/view/keys", get(browser::keys))
         .route("/view/value", get(browser::value))
         .route("/view/entity", get(browser::entity))
+        .route("/view/runs", get(browser::runs))
+        .route("/view/run", get(browser::run))
 }
 
 /// The routes that show statistics, but no keys.

@@ -256,6 +256,23 @@ tests:
           - { labels: '{alertname="DynamoMessageTypeInQuarantine"}', value: 1 }
           - { labels: '{alertname="DynamoEntityMessagesWaiting"}', value: 1 }
 
+  - name: stuck runs and new failures are reported, but not old ones that move to another replica
+    interval: SCRAPE
+    input_series:
+      - { series: 'dynamo_workflow_runs_stuck{job="dynamo", workflow="broken", instance="a"}', values: '2x200' }
+      - { series: 'dynamo_workflow_runs_stuck{job="dynamo", workflow="broken", instance="b"}', values: '0x200' }
+      - { series: 'dynamo_workflow_runs_stuck{job="dynamo", workflow="moved", instance="a"}', values: '0x200' }
+      - { series: 'dynamo_workflow_runs_failed_total{job="dynamo", workflow="broken", instance="a"}', values: '0x20 1x180' }
+      - { series: 'dynamo_workflow_runs_failed_total{job="dynamo", workflow="moved", instance="a"}', values: '7x20 0x180' }
+      - { series: 'dynamo_workflow_runs_failed_total{job="dynamo", workflow="moved", instance="b"}', values: '0x22 7x178' }
+    promql_expr_test:
+      - eval_time: 45m
+        expr: 'group by (alertname, workflow) (count_over_time(ALERTS{alertstate="firing"}[45m]))'
+        exp_samples:
+          - { labels: '{alertname="DynamoWorkflowRunsStuck", workflow="broken"}', value: 1 }
+          - { labels: '{alertname="DynamoWorkflowRunsFailed", workflow="broken"}', value: 1 }
+      - { eval_time: 45m, expr: 'ALERTS{alertname="DynamoWorkflowRunsFailed"}', exp_samples: [] }
+
   - name: a ring change that makes progress raises nothing
     interval: SCRAPE
     input_series:

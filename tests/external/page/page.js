@@ -517,13 +517,13 @@ async function entities(browser) {
   }, HOSTILE);
   await check("an entity's pending work is listed with tries and errors, as text", async () => {
     await browse(page, "order/7", "#open-key");
-    await page.waitForSelector("#pending-work td", { timeout: 10_000 });
-    const cells = await texts("#pending-work td");
+    await page.waitForSelector("#value .pending-work td", { timeout: 10_000 });
+    const cells = await texts("#value .pending-work td");
     const timer = [HOSTILE, HOSTILE, `${JSON.stringify(HOSTILE)}\\xe2\\x80\\xae`, "1970-01-01 00:00:00, every 5 s", "2", HOSTILE];
     assert(cells.slice(0, 6).join("|") === timer.join("|"), cells.join("|"));
     assert(cells.includes("charge"), "no job");
-    assert((await texts("#pending-work caption"))[0] === "Timers: 70, of which 1 are shown", "no count");
-    assert((await texts("#pending-work img")).length === 0, "markup was interpreted");
+    assert((await texts("#value .pending-work caption"))[0] === "Timers: 70, of which 1 are shown", "no count");
+    assert((await texts("#value .pending-work img")).length === 0, "markup was interpreted");
   });
   await shot(page, "entities");
   await page.setViewport({ width: 400, height: 900 });
@@ -534,6 +534,55 @@ async function entities(browser) {
   await check("the section disappears with the last dead letter", () =>
     page.waitForFunction(() => document.querySelector("#entities").hidden, { timeout: 10_000 }).then(() => ""));
   await page.close();
+}
+
+async function workflows(browser) {
+  const page = await open(browser, 0);
+  await check("a cluster without workflows has no section on them", async () => {
+    assert(await page.$eval("#workflows", (section) => section.hidden), "it is shown");
+  });
+  // These nodes have no workflows, so the page gets one on the way.
+  await page.evaluate((hostile) => {
+    const [parse, real] = [JSON.parse, window.fetch];
+    JSON.parse = (text) => {
+      const value = parse(text);
+      for (const { status, id } of value?.nodes ?? []) if (status) status.entities.workflows = { checkout: { stuck: id === 5556 ? 2 : 0, failed: 0 } };
+      return value;
+    };
+    const summary = { status: "stuck", began: 1000, ended: null, error: hostile };
+    const step = { name: hostile, kind: "ask", target: hostile, deadline: null, is_dropped: false, result: null, error: null };
+    const steps = [{ ...step, began: 1000, ended: 1000, result: hostile }, { ...step, began: 2000, ended: 4000, error: hostile }, { ...step, began: 6000, ended: null }];
+    const responses = {
+      "/view/runs?workflow=636865636b6f7574&status=stuck": { runs: [{ ...summary, run: `checkout/${hostile}` }], next: null },
+      "/view/run": { ...summary, version: 1, now: 11000, input: hostile, output: null, is_cancel_requested: false, waiting_signals: [], step_count: 3, steps, next: null },
+    };
+    window.fetch = async (path, options) => {
+      const response = responses[path] ?? responses[path.split("?")[0]];
+      return response ? Response.json(response) : real(path, options);
+    };
+  }, HOSTILE);
+  await check("runs are counted, and listed by status", async () => {
+    await page.waitForSelector("#workflow option", { timeout: 10_000 });
+    assert((await texts(page, "#workflow-counts td")).join() === "2,0", "wrong counts");
+    await page.select("#run-status", "stuck");
+    await page.click("#list-runs button");
+    await page.waitForSelector("#runs td", { timeout: 10_000 });
+    const cells = (await texts(page, "#runs td")).join("|");
+    assert(cells === `checkout/${HOSTILE}|stuck|1970-01-01 00:00:01|–|${HOSTILE}`, cells);
+  });
+  await check("a run's steps are drawn to scale, with their texts as text", async () => {
+    await page.click("#runs td button");
+    await page.waitForSelector("#run rect", { timeout: 10_000 });
+    const bars = await page.$$eval("#run rect", (all) => all.map((bar) => ["class", "x", "width"].map((name) => bar.getAttribute(name)).join(" ")));
+    assert(bars.join() === "done 0 1,failed 10 20,open 50 50", bars.join());
+    assert((await texts(page, "#run dd")).includes(HOSTILE) && (await page.$("#workflows img")) === null, "markup was interpreted");
+  });
+  await shot(page, "workflows");
+  await page.setViewport({ width: 400, height: 900 });
+  await check("the runs fit a narrow screen", async () => {
+    assert(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), "the page scrolls sideways");
+  });
+  await close(page);
 }
 
 (async () => {
@@ -559,6 +608,7 @@ async function entities(browser) {
     await keyboard(browser);
     await history(browser);
     await entities(browser);
+    await workflows(browser);
     await faults(page);
     await close(page);
     await tabs(browser);

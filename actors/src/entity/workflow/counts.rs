@@ -48,6 +48,16 @@ impl RunCounts {
     /// The name of the entity.
     pub const KEY: &str = "counts";
 
+    /// The counts by workflow at this time.
+    #[must_use]
+    pub fn at(&self, now: WallMillis) -> BTreeMap<String, RunCount> {
+        let counts = self.0.iter().map(|(workflow, StoredCount { failed, stuck_until })| {
+            let stuck = stuck_until.range(now..).map(|(_, count)| count).sum();
+            (workflow.clone(), RunCount { failed: *failed, stuck })
+        });
+        counts.collect()
+    }
+
     /// The time until which a run that is stuck at `now` counts. It is at least a period away.
     pub(super) fn counted_until(now: WallMillis) -> WallMillis {
         (now / PERIOD + 2) * PERIOD
@@ -72,11 +82,7 @@ impl Handle<Recount> for RunCounts {
 impl Look<GetCounts> for RunCounts {
     type Reply = BTreeMap<String, RunCount>;
     fn look(&self, _: GetCounts, cx: &Cx<Self>) -> Self::Reply {
-        let counts = self.0.iter().map(|(workflow, StoredCount { failed, stuck_until })| {
-            let stuck = stuck_until.range(cx.now..).map(|(_, count)| count).sum();
-            (workflow.clone(), RunCount { failed: *failed, stuck })
-        });
-        counts.collect()
+        self.at(cx.now)
     }
 }
 

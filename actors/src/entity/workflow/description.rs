@@ -75,6 +75,39 @@ pub struct StepDescription {
     pub error: Option<String>,
 }
 
+/// A run in a list. It needs no row of the journal.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunSummary {
+    /// Where the run stands.
+    pub status: RunStatus,
+    /// The time of the start, or of the last restart.
+    pub began: Option<WallMillis>,
+    /// The time of the end.
+    pub ended: Option<WallMillis>,
+    /// The error of the run, or the cause for which it is stuck.
+    pub error: Option<String>,
+}
+
+impl RunState {
+    /// Describes the run without its steps.
+    #[must_use]
+    pub fn summary(&self) -> RunSummary {
+        let error = self.end.as_ref().and_then(|end| end.result.as_ref().err());
+        RunSummary {
+            status: self.status(),
+            began: self.input.as_ref().map(|_| self.began),
+            ended: self.end.as_ref().map(|end| end.at),
+            error: error.map(ToString::to_string).or(self.stuck_cause().map(str::to_owned)),
+        }
+    }
+
+    /// The output as JSON, once the run has completed.
+    #[must_use]
+    pub fn output_json(&self) -> Option<&str> {
+        self.end.as_ref()?.result.as_deref().ok()
+    }
+}
+
 impl RunDescription {
     pub(super) fn new(
         run: &RunState,
@@ -82,18 +115,17 @@ impl RunDescription {
         DescribeRun { skip, count }: DescribeRun,
         now: WallMillis,
     ) -> RunDescription {
-        let result = run.end.as_ref().map(|end| end.result.as_ref());
-        let error = result.and_then(Result::err).map(ToString::to_string);
+        let RunSummary { status, began, ended, error } = run.summary();
         let shown = journal.steps.iter().skip(skip).take(count.min(STEPS_SHOWN_MAX));
         RunDescription {
-            status: run.status(),
+            status,
             version: run.version,
-            began: run.input.as_ref().map(|_| run.began),
-            ended: run.end.as_ref().map(|end| end.at),
+            began,
+            ended,
             now,
             input: run.input.as_ref().map(|input| format!("{input:.TEXT_CHARS_MAX$}")),
-            output: result.and_then(Result::ok).cloned(),
-            error: error.or(run.stuck_cause().map(str::to_owned)),
+            output: run.output_json().map(str::to_owned),
+            error,
             is_cancel_requested: run.is_cancel_requested(),
             step_count: journal.steps.len(),
             steps: shown.map(StepDescription::new).collect(),

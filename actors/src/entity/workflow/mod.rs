@@ -27,7 +27,7 @@ pub use context::WorkflowCx;
 #[doc(hidden)]
 pub use counts::{GetCounts, RunCount, RunCounts};
 #[doc(hidden)]
-pub use description::{DescribeRun, RunDescription, StepDescription};
+pub use description::{DescribeRun, RunDescription, RunSummary, StepDescription};
 pub use entity_calls::RunOutput;
 pub use error::{WorkflowError, WorkflowErrorKind};
 #[doc(hidden)]

@@ -66,7 +66,7 @@ async fn list(state: &HttpState, user: Arc<User>, query: ListingQuery) -> Browse
 
 /// Returns the names of a page, and the cursor of the next page. The name of a group's member gives no
 /// cursor, so with groups a page ends only with a step of `SCAN`.
-async fn scan(
+pub(super) async fn scan(
     commands: &UserCommands,
     pattern: &[u8],
     cursor: Option<String>,

@@ -7,10 +7,12 @@
 
 mod entity;
 mod listing;
+mod runs;
 mod value;
 
 pub(super) use entity::entity;
 pub(super) use listing::keys;
+pub(super) use runs::{run, runs};
 pub(super) use value::value;
 
 use super::{super::HttpState, hex};
