@@ -36,6 +36,7 @@ mod idempotency;
 mod inspection;
 mod isolation;
 mod large_ring;
+mod long_runs;
 #[path = "../../actors/tests/fixtures/mailbox.rs"]
 mod mailbox;
 mod multicast;

@@ -5,6 +5,7 @@ mod idempotency;
 mod repetitions;
 mod subscriptions;
 mod tables;
+mod typed_jobs;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

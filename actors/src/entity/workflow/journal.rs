@@ -1,7 +1,7 @@
 //! The journal: the stored steps of a run, its waiting signals, and their limits.
 
 use super::{WorkflowError, WorkflowErrorKind};
-use crate::entity::{Cx, Entity, Loaded, Table, encoding};
+use crate::entity::{Cx, Entity, Loaded, Rows, Table, encoding};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use simpledynamo_protocol::time::WallMillis;
@@ -113,9 +113,14 @@ pub(super) struct Journal {
 
 impl Journal {
     pub(super) fn load<E: Entity>(cx: &Cx<E>) -> Loaded<Journal> {
+        Journal::read(&cx.table(STEPS), &cx.table(SIGNALS))
+    }
+
+    /// A function without type parameters is compiled with this library, and not with the program.
+    fn read(steps: &Rows<u64, StepRecord>, signals: &Rows<u64, WaitingSignal>) -> Loaded<Journal> {
         // Both reads precede the first `?`, so that one further run of the handler has all rows.
-        let steps = cx.table(STEPS).range(.., STEPS_MAX);
-        let signals = cx.table(SIGNALS).range(.., SIGNALS_MAX);
+        let steps = steps.range(.., STEPS_MAX);
+        let signals = signals.range(.., SIGNALS_MAX);
         let steps = Vec::from_iter(steps?.into_iter().map(|(_, step)| step));
         let ends = || steps.iter().filter_map(|step| step.end.as_ref());
         Ok(Journal {

@@ -54,12 +54,20 @@ struct Test<W> {
     cancelled: Vec<u64>,
     sent: Vec<u64>,
     lines: Vec<String>,
+    failures: usize,
 }
 
 impl<W: Workflow<Input = u64, Output = Vec<u64>>> Test<W> {
     fn new() -> Test<W> {
         let run = HandlerTest::new("k", Run::default());
-        Test { run, jobs: Vec::new(), cancelled: Vec::new(), sent: Vec::new(), lines: Vec::new() }
+        Test {
+            run,
+            jobs: Vec::new(),
+            cancelled: Vec::new(),
+            sent: Vec::new(),
+            lines: Vec::new(),
+            failures: 0,
+        }
     }
 
     fn start(input: u64) -> Test<W> {
@@ -78,6 +86,8 @@ impl<W: Workflow<Input = u64, Output = Vec<u64>>> Test<W> {
         self.cancelled.extend(cancelled.map(|(_, input)| input));
         self.sent.extend(effects.sent::<Stock, Take>().into_iter().map(|(_, Take(count))| count));
         self.lines.extend(effects.logged());
+        let counts = effects.sent::<RunCounts, counts::Recount>();
+        self.failures += counts.iter().filter(|(_, count)| count.has_failed).count();
         effects
     }
 
@@ -110,11 +120,11 @@ impl<W: Workflow<Input = u64, Output = Vec<u64>>> Test<W> {
     }
 
     fn deploy<V: Workflow>(self) -> Test<V> {
-        let Test { run: old, jobs, cancelled, sent, lines } = self;
+        let Test { run: old, jobs, cancelled, sent, lines, failures } = self;
         let mut run = HandlerTest::new("k", Run::<V>::default());
         (run.state.state, run.tables) = (old.state.state, old.tables);
         (run.now, run.seed) = (old.now, old.seed);
-        Test { run, jobs, cancelled, sent, lines }
+        Test { run, jobs, cancelled, sent, lines, failures }
     }
 
     fn started(&self) -> Vec<u64> {
@@ -358,6 +368,7 @@ fn a_time_out_cancels_a_job_and_awaits_its_answer() {
     assert_eq!(t.handle(Start(0)).timers::<Resume>()[0].after, HOUR);
     t.pass(HOUR);
     t.confirm_cancellation(1);
+    assert_eq!(t.failures, 1);
     let error = t.output().unwrap_err();
     assert_eq!((error.kind, error.may_have_run), (WorkflowErrorKind::TimedOut, true));
     assert_eq!(t.run.state.status(), RunStatus::Failed);
@@ -401,7 +412,7 @@ fn a_cancellation_fails_one_step_and_lets_the_function_compensate() {
         let expected = [("a", false), ("a", true), ("b", false)][case];
         assert_eq!((&error.step[..], error.may_have_run), expected);
         assert!(!t.started().contains(&2) && !t.cancelled.contains(&9));
-        assert_eq!(t.run.state.status(), RunStatus::Cancelled);
+        assert_eq!((t.run.state.status(), t.failures), (RunStatus::Cancelled, 0));
     }
 }
 

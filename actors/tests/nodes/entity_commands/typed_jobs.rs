@@ -1,0 +1,140 @@
+//! Typed jobs: their upgrade, their entity's database, and answers that no handler takes at once.
+
+use super::{Keys, VALUE_BYTES, args_of};
+use serde::{Deserialize, Serialize};
+use simpledynamo_actors::entity::{self, Cx, Entity, EntityTypes, Handle, Job, JobAnswer};
+use simpledynamo_data::{
+    common::failure::TYPED_JOBS_DISABLED,
+    entity::{
+        EntitySnapshot, jobs, state,
+        typed_jobs::{self, JobEnd},
+    },
+    frame::Frame,
+    value::{Key, database::Database},
+};
+
+const KEY: &[u8] = b"owner/a";
+
+#[derive(Default, Serialize, Deserialize)]
+struct Owner(Vec<String>);
+#[derive(Serialize, Deserialize)]
+struct Begin;
+type Done = JobAnswer<String>;
+
+impl Handle<Begin> for Owner {
+    type Reply = ();
+    fn handle(&mut self, _: Begin, cx: &mut Cx<Self>) {
+        cx.start_job(Job::<(), String>::new("work"), ());
+    }
+}
+
+impl Handle<Done> for Owner {
+    type Reply = ();
+    fn handle(&mut self, answer: Done, _: &mut Cx<Self>) {
+        self.0.push(answer.result.unwrap_or_else(|failure| format!("{:?}", failure.kind)));
+    }
+}
+
+simpledynamo_actors::entity!(Owner as "owner": Begin, Done);
+
+fn keys() -> Keys {
+    let mut keys = Keys::new();
+    keys.context.entities = EntityTypes::new([Owner::entity_type()]).unwrap();
+    keys.context.has_typed_jobs = true;
+    keys
+}
+
+fn begin(keys: &mut Keys) -> Result<Frame, String> {
+    keys.execute(&args_of(entity::ask::<Owner, _>("a", &Begin).unwrap().1))
+}
+
+fn deliver(keys: &mut Keys) {
+    keys.execute(&simpledynamo_data::entity::deliver(KEY)).unwrap();
+}
+
+fn started_job(keys: &mut Keys) -> Key {
+    begin(keys).unwrap();
+    deliver(keys);
+    keys.stored.keys().find(|key| jobs::is_job(key)).unwrap().clone()
+}
+
+fn success(job: &Key, result: &str) -> Vec<u8> {
+    let result = entity::encode_job_value(&result.to_owned()).unwrap();
+    typed_jobs::answer_body(job, JobEnd::Succeeded, &result, 1).to_vec()
+}
+
+fn answer(keys: &mut Keys, job: &Key, body: &[u8]) -> Result<Frame, String> {
+    keys.execute(&args_of(typed_jobs::answer(KEY, job, body)))
+}
+
+fn snapshot(reply: Result<Frame, String>) -> EntitySnapshot {
+    let Ok(Frame::Bulk(snapshot)) = reply else { panic!("{reply:?}") };
+    EntitySnapshot::read(&snapshot).unwrap()
+}
+
+fn answers(keys: &mut Keys) -> Vec<String> {
+    let reply = keys.execute(&args_of(state(&KEY.into(), None)));
+    entity::state::<Owner>(&snapshot(reply)).unwrap().0
+}
+
+#[test]
+fn no_job_starts_before_all_nodes_know_typed_ones() {
+    let mut keys = keys();
+    keys.context.has_typed_jobs = false;
+    assert!(begin(&mut keys).unwrap_err().ends_with(TYPED_JOBS_DISABLED));
+    assert!(keys.stored.is_empty());
+}
+
+#[test]
+fn a_job_knows_the_database_of_its_entity() {
+    let mut keys = keys();
+    let database = Database::new(3).unwrap();
+    keys.database = database;
+    let job = started_job(&mut keys);
+    keys.database = Database::ZERO;
+    assert_eq!(snapshot(keys.execute(&args_of(jobs::postpone(&job, 0, 9)))).version, 3);
+    assert_eq!(keys.execute(&args_of(jobs::bury(&job, 8, "stale"))), Ok(Frame::Int(0)));
+    keys.execute(&args_of(jobs::bury(&job, 9, "down"))).unwrap();
+    keys.database = database;
+    deliver(&mut keys);
+    assert_eq!(answers(&mut keys), ["Exhausted"]);
+}
+
+#[test]
+fn an_answer_waits_for_a_program_or_fails_if_it_does_not_fit() {
+    for (result, expected) in [("paid", "paid"), (&"x".repeat(VALUE_BYTES), "ResultLost")] {
+        let mut keys = keys();
+        let job = started_job(&mut keys);
+        let program = std::mem::take(&mut keys.context.entities);
+        answer(&mut keys, &job, &success(&job, result)).unwrap();
+        keys.context.entities = program;
+        assert_eq!(answer(&mut keys, &job, &success(&job, "second")), Ok(Frame::Int(0)));
+        deliver(&mut keys);
+        assert_eq!(answers(&mut keys), [expected]);
+    }
+}
+
+#[test]
+fn a_damaged_answer_never_panics() {
+    let mut keys = keys();
+    let job = started_job(&mut keys);
+    let stored = keys.stored.clone();
+    let body = success(&job, "paid");
+    for at in 0..body.len() {
+        for byte in [0, 5, 0x80, 0xff] {
+            keys.stored = stored.clone();
+            let damaged = [&body[..at], &[byte], &body[at + 1..]].concat();
+            let reply = format!("{:?}", answer(&mut keys, &job, &damaged));
+            assert!(!reply.contains("panicked"), "{reply}");
+        }
+    }
+}
+
+#[test]
+fn an_answer_for_a_key_of_another_type_is_dropped() {
+    let mut keys = keys();
+    let job = started_job(&mut keys);
+    keys.redis("del owner/a").unwrap();
+    keys.redis("set owner/a text").unwrap();
+    assert_eq!(answer(&mut keys, &job, &success(&job, "paid")), Ok(Frame::Int(0)));
+}
