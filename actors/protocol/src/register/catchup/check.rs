@@ -332,7 +332,8 @@ impl RangeCheck {
                 }
             }
             (Stage::Fetching { request }, Message::Records(body)) => {
-                if cx.take_reply(now, from, request) {
+                let is_awaited = cx.take_reply(now, from, request);
+                if is_awaited {
                     self.copy(cx, now, from, body, out);
                 }
             }
