@@ -18,7 +18,7 @@ use std::{fmt, marker::PhantomData};
 #[derive(Debug)]
 pub struct Job<I, O> {
     name: &'static str,
-    types: PhantomData<fn(I, O) -> (I, O)>,
+    types: PhantomData<fn(I) -> O>,
 }
 
 impl<I, O> Clone for Job<I, O> {

@@ -100,6 +100,10 @@ impl JobTry<'_> {
         self.job.type_version
     }
 
+    fn is_typed(&self) -> bool {
+        self.name.starts_with(typed_jobs::NAME_PREFIX)
+    }
+
     async fn run(&self) -> Conclusion {
         let bytes_max = self.worker.executor.context().value_bytes_max / 2;
         let (end, payload) = match self.call_within_limits().await {
@@ -237,7 +241,8 @@ impl JobTry<'_> {
     fn finished(&self, outcome: SpanOutcome, reason: String) -> Conclusion {
         let has_succeeded = outcome == SpanOutcome::Handled;
         self.count(if has_succeeded { TryEnd::Succeeded } else { TryEnd::Failed(None) });
-        Conclusion { outcome, reason, command: Command::Del }
+        let command = if self.is_typed() { typed_jobs::finish(self.key) } else { Command::Del };
+        Conclusion { outcome, reason, command }
     }
 
     fn failed(&self, JobError { reason, next }: JobError) -> Conclusion {
@@ -257,7 +262,7 @@ impl JobTry<'_> {
         let short = format!("{reason:.REASON_CHARS_MAX$}");
         let (outcome, command) = match next {
             // Only the nodes that know typed jobs take an error.
-            Some(next) if name.starts_with(typed_jobs::NAME_PREFIX) => {
+            Some(next) if self.is_typed() => {
                 (SpanOutcome::Failed, typed_jobs::postpone_after(&short, key, lease, next))
             }
             Some(next) => (SpanOutcome::Failed, jobs::postpone(key, lease, next)),

@@ -15,6 +15,8 @@ use bytes::Bytes;
 
 /// `KEY JOB BODY`: see [`answer`].
 pub(crate) const ANSWER: &str = "entity|answer";
+/// `JOB`: see [`finish`].
+pub(crate) const FINISH: &str = "entity|finish";
 
 /// Precedes the name of a typed job in its key, so that no untyped function takes the job.
 pub const NAME_PREFIX: char = '@';
@@ -81,6 +83,13 @@ pub fn answer_body(job: &[u8], end: JobEnd, payload: &[u8], tries: u64) -> Bytes
 #[must_use]
 pub fn answer(entity: &[u8], job: &[u8], body: &[u8]) -> Command {
     Command::Call(TypedCommand::new(&[ANSWER.as_bytes(), entity, job, body], 0))
+}
+
+/// Builds the command that deletes a job after its answer, unless a restore has written it meanwhile.
+/// The restored entity would wait for it.
+#[must_use]
+pub fn finish(job: &Key) -> Command {
+    Command::Call(TypedCommand::new(&[FINISH.as_bytes(), job], 0))
 }
 
 /// Like [`jobs::postpone`], and stores the error of the try.

@@ -6,10 +6,11 @@ use simpledynamo_actors::entity::{self, Cx, Entity, EntityTypes, Handle, Job, Jo
 use simpledynamo_data::{
     common::failure::TYPED_JOBS_DISABLED,
     entity::{
-        EntitySnapshot, jobs, state,
+        EntitySnapshot, jobs, pause, state,
         typed_jobs::{self, JobEnd},
     },
     frame::Frame,
+    types::{KeyData, StoredEntity},
     value::{Key, database::Database},
 };
 
@@ -137,4 +138,30 @@ fn an_answer_for_a_key_of_another_type_is_dropped() {
     keys.redis("del owner/a").unwrap();
     keys.redis("set owner/a text").unwrap();
     assert_eq!(answer(&mut keys, &job, &success(&job, "paid")), Ok(Frame::Int(0)));
+}
+
+#[test]
+fn an_answer_that_finds_the_space_taken_by_another_is_repeated() {
+    let mut keys = keys();
+    let first = started_job(&mut keys);
+    keys.stored.remove(&first);
+    let second = started_job(&mut keys);
+    let large = "x".repeat(VALUE_BYTES * 2 / 3);
+    keys.context.entities = EntityTypes::NONE;
+    answer(&mut keys, &first, &success(&first, &large)).unwrap();
+    assert!(answer(&mut keys, &second, &success(&second, &large)).unwrap_err().starts_with("BUSY"));
+}
+
+#[test]
+fn a_worker_does_not_delete_a_job_that_a_restore_has_written() {
+    let mut keys = keys();
+    let job = started_job(&mut keys);
+    let running = keys.stored[&job].clone();
+    let mut restored = StoredEntity::without_tables(&running.0).unwrap();
+    pause::pause(&mut restored);
+    let restored = (KeyData::Entity(restored.into()).store(None), running.1);
+    for (stored, deleted) in [(restored, 0), (running, 1)] {
+        keys.stored.insert(job.clone(), stored);
+        assert_eq!(keys.execute(&args_of(typed_jobs::finish(&job))), Ok(Frame::Int(deleted)));
+    }
 }

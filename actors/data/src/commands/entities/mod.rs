@@ -19,7 +19,7 @@ use crate::commands::execution::Stop;
 use crate::entity::pause::RESUME;
 use crate::entity::subscriptions::CONSUME;
 use crate::entity::topics::{MESSAGES, PUBLISH, is_topic};
-use crate::entity::typed_jobs::ANSWER;
+use crate::entity::typed_jobs::{ANSWER, FINISH};
 use crate::entity::{Decline, HandlerRefusal, RefusalCause};
 use crate::types::stream::Stream;
 use crate::{
@@ -70,6 +70,8 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .about(GROUP, "-", "Delivers a topic's messages to a subscribed entity."),
     writer(BURY, 4, dead_letters::bury_job).about(GROUP, "-", "Makes a dead letter of a job."),
     writer(ANSWER, 4, typed_jobs::answer).about(GROUP, "-", "Gives an entity the answer of its job."),
+    writer(FINISH, 2, typed_jobs::finish).allowed_on_full_disk()
+        .about(GROUP, "-", "Deletes a job that has answered."),
     writer(RETRY, 3, dead_letters::retry).about(GROUP, "-", "Retries a dead letter."),
     writer(RESUME, 2, resumption::resume).about(GROUP, "-", "Ends the pause of a restored entity."),
 ];

@@ -9,7 +9,7 @@ use crate::{
     commands::execution::{CommandResult, Execution, Stop},
     common::{args::SYNTAX, error_code::ErrorCode},
     entity::{
-        DeliveryKind, DeliveryOutcome, DeliveryReport,
+        DeliveryKind, DeliveryOutcome, DeliveryReport, pause,
         typed_jobs::{CANCEL, JobEnd, STORED_ANSWER, answer_body},
     },
     frame::Frame,
@@ -18,6 +18,9 @@ use crate::{
 };
 use bytes::Bytes;
 use std::rc::Rc;
+
+/// More than a stored message takes besides its key and its body.
+const MESSAGE_BYTES: usize = 256;
 
 /// Removes a job from the list of the entity at `key`, and returns the message that answers it.
 /// `None` if the job is not open.
@@ -136,7 +139,23 @@ pub(super) fn answer(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         Err(stop) if is_decline(&stop) => letter.reason = "it waits for another node".to_owned(),
         Err(stop) => return Err(stop),
     }
+    let is_stored = |it: &OutgoingMessage| it.answer == STORED_ANSWER;
+    let room = exec.value_bytes_max().saturating_sub(body.len() + 2 * key.len() + MESSAGE_BYTES);
+    if entity.outbox.iter().any(is_stored) && exceeded_limit(&entity, room).is_some() {
+        // The earlier answers will free the space, and the worker repeats this one.
+        return Err("BUSY - not applied: earlier answers wait in the entity".into());
+    }
     let short = answer_body(job, JobEnd::ResultLost, b"its answer does not fit the entity", tries);
     keep(exec, key, entity, answer, short)?;
     Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter }.into_frame())
+}
+
+/// Executes [`finish`](crate::entity::typed_jobs::finish).
+pub(super) fn finish(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key] = args else { return Err(arity_error(args).into()) };
+    let is_finished = exec.read::<StoredEntity>(key)?.is_some_and(|job| !pause::is_paused(&job));
+    if is_finished {
+        exec.put(key, None)?;
+    }
+    Ok(Frame::Int(is_finished.into()))
 }
