@@ -76,7 +76,11 @@ impl<W: Workflow> RunRef<W> {
         loop {
             let run = states.changed().await?;
             if run.status() == RunStatus::NotStarted {
-                return Err(Failed::other(format!("{}/{} has not started", W::NAME, self.key)));
+                return Err(Failed::other(format!(
+                    "{}/{} has not started, or has expired",
+                    W::NAME,
+                    self.key
+                )));
             }
             if let Some(output) = run.try_output() {
                 return output.map_err(Failed::other);
@@ -104,8 +108,8 @@ impl<W: Workflow> RunRef<W> {
         self.entity.ask(signal.message(&value)?).await
     }
 
-    /// Fails the run's open steps, so that its function can compensate. Only the first cancellation
-    /// has an effect. Returns false unless the run is open.
+    /// Fails the run's open steps, so that its function can compensate. A further cancellation fails
+    /// only sleeps and waits for signals. Returns false unless the run is open.
     ///
     /// # Errors
     /// The run was not cancelled, or the outcome is unknown.

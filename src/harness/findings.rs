@@ -161,7 +161,7 @@ impl Checks {
                     None => (format!("the job \"{name}\""), "job"),
                 },
                 (None, Some((name, _))) if history.entities.find(name).is_none() => {
-                    (format!("the entity type \"{name}\""), "with")
+                    (format!("the entity type \"{name}\""), "with` or `workflow")
                 }
                 (None, _) => continue,
             };

@@ -182,7 +182,7 @@ fn an_entity_starts_signals_cancels_and_awaits_a_run() {
         t.block_on(account.ask(order)).unwrap().unwrap();
     }
     let all = t.finish().unwrap();
-    let errors = ["the step \"wait\" was cancelled", "waits/z has not started"];
+    let errors = ["the step \"wait\" was cancelled", "waits/z has not started, or has expired"];
     let [cancelled, missing] = errors.map(|error| vec![Err(error.to_owned())]);
     let outputs = ["x", "y", "z"].map(|name| all.get::<Account>(name).outputs);
     assert_eq!(outputs, [vec![Ok(4)], cancelled, missing]);

@@ -10,6 +10,7 @@ use super::{
 use crate::entity::{self, Handle, Job, Takes, Unwritable, encode_job_value};
 use futures::future::{Either, select};
 use serde::{Serialize, de::DeserializeOwned};
+use serde_json::Value;
 use simpledynamo_data::common::splitmix;
 use simpledynamo_protocol::time::WallMillis;
 use std::{cell::RefCell, fmt::Display, future::pending, pin::pin, rc::Rc, time::Duration};
@@ -30,20 +31,32 @@ pub struct WorkflowCx {
     pub(super) replay: Rc<RefCell<Replay>>,
 }
 
-/// A step as the function starts it. The closures run only if the journal does not suffice.
+/// A step as the function starts it.
 struct StepRequest<'a> {
     name: &'a str,
     kind: StepKind,
-    target: &'a dyn Fn() -> String,
-    input_digest: &'a dyn Fn() -> u64,
+    target: &'a str,
+    input_digest: u64,
+    /// Encodes the message of a new step.
     launch: &'a dyn Fn() -> Result<Option<Launch>, Unwritable>,
 }
 
-/// A hash of a value that is the same for each order of a hash map.
+/// A hash of a value that is the same for each order of a hash map or a hash set.
 fn digest_of(value: &impl Serialize) -> u64 {
-    let mut value = serde_json::to_value(value).unwrap_or_default();
-    value.sort_all_objects();
-    xxh3_64(value.to_string().as_bytes())
+    unordered_hash(&serde_json::to_value(value).unwrap_or_default())
+}
+
+fn unordered_hash(value: &Value) -> u64 {
+    let sum =
+        |parts: &mut dyn Iterator<Item = u64>| splitmix::nth(parts.fold(0, u64::wrapping_add), 1);
+    match value {
+        Value::Array(items) => sum(&mut items.iter().map(unordered_hash)),
+        Value::Object(fields) => sum(&mut fields
+            .iter()
+            .map(|(name, value)| xxh3_64_with_seed(name.as_bytes(), unordered_hash(value)))),
+        Value::String(text) => xxh3_64(text.as_bytes()),
+        scalar => xxh3_64_with_seed(scalar.to_string().as_bytes(), 1),
+    }
 }
 
 fn launch(
@@ -63,15 +76,15 @@ impl WorkflowCx {
         let request = StepRequest {
             name,
             kind: StepKind::Job,
-            target: &|| job.name().to_owned(),
-            input_digest: &|| digest_of(input),
+            target: job.name(),
+            input_digest: digest_of(input),
             launch: &|| launch(job.name(), encode_job_value(input)),
         };
         self.step(&request, HeldStep::default(), entity::exact_reply)
     }
 
-    /// Asks an entity, which handles the message exactly once. An error means that the message had
-    /// no effect. A cancellation of the run does not affect an ask.
+    /// Asks an entity, which handles the message exactly once. Neither a cancellation of the run
+    /// nor dropping the future withdraws the message.
     pub fn ask<E: Handle<M> + Takes<M>, M: Serialize>(
         &self,
         name: &str,
@@ -97,8 +110,8 @@ impl WorkflowCx {
         self.begin(&StepRequest {
             name,
             kind,
-            target: &|| format!("{}/{key}", E::NAME),
-            input_digest: &|| digest_of(message),
+            target: &format!("{}/{key}", E::NAME),
+            input_digest: digest_of(message),
             launch: &|| launch(E::MESSAGE, entity::body::<E, M>(message)),
         })
     }
@@ -128,8 +141,7 @@ impl WorkflowCx {
         held: HeldStep,
         decode: fn(&[u8]) -> Result<T, String>,
     ) -> Step<T> {
-        let target = &|| target.to_owned();
-        let request = StepRequest { name, kind, target, input_digest: &|| 0, launch: &|| Ok(None) };
+        let request = StepRequest { name, kind, target, input_digest: 0, launch: &|| Ok(None) };
         self.step(&request, held, decode)
     }
 
@@ -139,8 +151,8 @@ impl WorkflowCx {
         let request = StepRequest {
             name,
             kind: StepKind::Workflow,
-            target: &|| format!("{}/{key}", W::NAME),
-            input_digest: &|| digest_of(&start),
+            target: &format!("{}/{key}", W::NAME),
+            input_digest: digest_of(&start),
             launch: &|| {
                 let message = <Run<W> as Takes<Start<W::Input>>>::MESSAGE;
                 launch(message, entity::body::<Run<W>, _>(&start))
@@ -182,7 +194,7 @@ impl WorkflowCx {
     }
 
     /// The time of the latest result that the function has got, or else of the run's start, in Unix
-    /// milliseconds. It is the same in every replay.
+    /// milliseconds. It is the same in every replay, unless a deploy adds a step before it.
     #[must_use]
     pub fn now(&self) -> WallMillis {
         self.replay.borrow().now
@@ -251,15 +263,11 @@ impl WorkflowCx {
         Some(index)
     }
 
-    /// The closures of `request` run the program's code, so no borrow may span their calls.
+    /// Encoding runs the program's code, so no borrow may span it.
     fn find_or_add(&self, request: &StepRequest<'_>) -> Result<usize, String> {
-        let StepRequest { name, kind, .. } = *request;
+        let StepRequest { name, kind, target, input_digest, .. } = *request;
         let cause = self.replay.borrow().cause;
-        if let Some(index) = self.replay.borrow_mut().unclaimed.claim_by_cause(name, cause) {
-            return Ok(index);
-        }
-        let target = (request.target)();
-        let digest = xxh3_64_with_seed(target.as_bytes(), (request.input_digest)());
+        let digest = xxh3_64_with_seed(target.as_bytes(), input_digest);
         let is_alone = self.replay.borrow().held.is_empty();
         match self.replay.borrow_mut().unclaimed.claim(name, cause, digest, is_alone) {
             Claim::Record(index) => return Ok(index),
@@ -268,6 +276,13 @@ impl WorkflowCx {
                             the stored one may be that of a concurrent branch: keep the earlier \
                             steps for runs with an older `cx.first_version`"
                     .to_owned());
+            }
+            Claim::Displaced => {
+                return Err(
+                    "finds its stored result taken by an earlier step of that name: iterate \
+                            in a fixed order, and give an added step a name of its own"
+                        .to_owned(),
+                );
             }
             Claim::New => {}
         }
@@ -282,7 +297,7 @@ impl WorkflowCx {
         let launch = (request.launch)();
         let launch = launch.map_err(|Unwritable(why)| format!("cannot be encoded: {why}"))?;
         let mut replay = self.replay.borrow_mut();
-        let (name, began) = (name.to_owned(), replay.wall);
+        let (name, target, began) = (name.to_owned(), target.to_owned(), replay.wall);
         let (deadline, stop, end) = (None, None, None);
         let step = StepRecord { name, kind, target, cause, digest, began, deadline, stop, end };
         let index = replay.journal.push(step);

@@ -3,7 +3,7 @@
 use super::{
     RunState, RunStatus, StepKind,
     error::TEXT_CHARS_MAX,
-    journal::{Journal, StepRecord, StopReason},
+    journal::{Journal, StepRecord},
 };
 use crate::entity::encoding;
 use serde::{Deserialize, Serialize};
@@ -150,7 +150,7 @@ impl StepDescription {
             began: step.began,
             ended: step.end.as_ref().map(|end| end.at),
             deadline: step.deadline,
-            is_dropped: step.stop == Some(StopReason::Dropped),
+            is_dropped: step.is_dropped(),
             result: shown.map(|text| format!("{text:.RESULT_CHARS_MAX$}")),
             error: result.and_then(Result::err).map(ToString::to_string),
         }

@@ -52,8 +52,8 @@ pub(super) fn execute<W: Workflow>(
     if let Some(mismatch) = cx.replay.borrow_mut().mismatch.take() {
         return Err(mismatch);
     }
-    let end = end.map_err(|panic| match panic.contains("Tokio") {
-        true => format!("{FOREIGN_FUTURE}; it {panic}"),
+    let end = end.map_err(|panic| match panic.contains("Tokio 1.x runtime") {
+        true => FOREIGN_FUTURE.to_owned(),
         false => format!("the function {panic}"),
     })??;
     match end {

@@ -81,9 +81,11 @@ fn check_signal(SendSignal { name, json }: &SendSignal, journal: &Journal) -> Re
 impl<W: Workflow> Handle<Cancel> for Run<W> {
     type Reply = bool;
     fn try_handle(&mut self, _: Cancel, cx: &mut Cx<Self>) -> Loaded<bool> {
-        // A repeated request must not cancel the steps that compensate.
-        if self.state.is_open() && self.state.cancellation == Cancellation::None {
-            self.state.cancellation = Cancellation::Requested;
+        if self.state.is_open() {
+            self.state.cancellation = match self.state.cancellation {
+                Cancellation::None | Cancellation::Requested => Cancellation::Requested,
+                Cancellation::Delivered | Cancellation::Repeated => Cancellation::Repeated,
+            };
         }
         self.try_handle(Resume, cx)
     }
@@ -119,7 +121,7 @@ impl<W: Workflow> Handle<Await> for Run<W> {
         let failure = |why: &str| Err(WorkflowError::new(format!("{}/{} {why}", W::NAME, cx.key)));
         let result = match &self.state.end {
             Some(end) => end.result.clone(),
-            None if self.state.input.is_none() => failure("has not started"),
+            None if self.state.input.is_none() => failure("has not started, or has expired"),
             None if self.state.waiters.len() >= WAITERS_MAX => failure("has too many waiters"),
             None => {
                 self.state.waiters.push(waiter);

@@ -20,8 +20,8 @@ pub(super) const STEP_NAME_BYTES_MAX: usize = 256;
 pub(super) const RESULTS_BYTES_MAX: usize = 8 << 20;
 /// A result must fit into a row.
 pub(super) const RESULT_BYTES_MAX: usize = 512 << 10;
-/// The messages of one replay share the entity's record with the input.
-pub(super) const OUTGOING_BYTES_MAX: usize = 512 << 10;
+/// The part of the entity's record for the input, the open jobs and the messages of one replay.
+pub(super) const RECORD_BYTES_MAX: usize = 768 << 10;
 /// The limit of an input, an output or a signal.
 pub(super) const JSON_BYTES_MAX: usize = 256 << 10;
 pub(super) const SIGNALS_MAX: usize = 1_000;
@@ -76,12 +76,19 @@ pub(super) struct StepRecord {
     pub(super) end: Option<StepEnd>,
 }
 
-/// Why the run no longer wants a step's result.
+impl StepRecord {
+    pub(super) fn is_dropped(&self) -> bool {
+        self.stop == Some(StopReason::Dropped)
+    }
+}
+
+/// Why the function no longer waits for a step's result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum StopReason {
     Dropped,
     TimedOut,
     Cancelled,
+    Detached,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -175,10 +182,14 @@ impl Journal {
         }
         if let Err(error) = &mut result {
             error.step.clone_from(&step.name);
-            if step.stop == Some(StopReason::TimedOut) && error.kind == WorkflowErrorKind::Cancelled
-            {
-                error.kind = WorkflowErrorKind::TimedOut;
-            }
+            error.kind = match (step.stop, error.kind) {
+                (Some(StopReason::TimedOut), WorkflowErrorKind::Cancelled) => {
+                    WorkflowErrorKind::TimedOut
+                }
+                // The function would otherwise miss its cancellation.
+                (Some(StopReason::Cancelled), _) => WorkflowErrorKind::Cancelled,
+                (_, kind) => kind,
+            };
         }
         self.last_order += 1;
         step.end = Some(StepEnd { order: self.last_order, at, result });

@@ -5,7 +5,7 @@ use super::{
     counts::Recount,
     error::TEXT_CHARS_MAX,
     executor::{RunResult, execute},
-    journal::{Journal, OPEN_STEPS_MAX, OUTGOING_BYTES_MAX, STEPS, StopReason},
+    journal::{Journal, OPEN_STEPS_MAX, RECORD_BYTES_MAX, STEPS, StopReason},
     messages::{Await, Cancel, Replied, Resume, RunEnded, StepId},
     replay::{Cancellation, Launch, Mismatch, Replay, ReplayStart},
     run::{RunEnd, Stuck},
@@ -22,6 +22,8 @@ const TIMER: &str = "resume";
 /// A stuck run is replayed after this part of its time as such, within these bounds.
 const STUCK_PAUSE_DIVISOR: u64 = 8;
 const STUCK_PAUSES: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(600));
+/// About what the record needs for a message or an open job, besides its keys and its body.
+const STORED_STEP_BYTES: usize = 128;
 
 impl<W: Workflow> Run<W> {
     /// Begins a generation, whose journal is empty.
@@ -51,9 +53,11 @@ impl<W: Workflow> Run<W> {
         // The message's own result commits whatever the function does.
         journal.store(cx);
         let context = self.context(journal, cx);
-        let end = execute::<W>(&context, self.state.input.as_deref().unwrap_or_default());
+        let input = self.state.input.as_deref().unwrap_or_default();
+        let end = execute::<W>(&context, input);
+        let key = format!("{}/{}", W::NAME, cx.key);
         let replay = &mut *context.replay.borrow_mut();
-        match end.and_then(|end| check_limits(replay).map(|()| end)) {
+        match end.and_then(|end| check_new_steps(replay, &key, input).map(|()| end)) {
             Ok(end) => self.commit(replay, end, cx),
             Err(mismatch) if signal.is_some() && mismatch.signal == signal => {
                 cx.refuse(mismatch.cause);
@@ -210,18 +214,27 @@ impl<W: Workflow> Run<W> {
 }
 
 /// A handler that exceeded a limit of its entity would lose the result that has just arrived.
-fn check_limits(replay: &Replay) -> Result<(), Mismatch> {
+fn check_new_steps(replay: &Replay, key: &str, input: &str) -> Result<(), Mismatch> {
     let open = replay.journal.steps.iter().filter(|it| it.end.is_none() && !it.kind.is_wait());
     let (open, limit) = (open.count(), OPEN_STEPS_MAX);
     if open > limit {
         let advice = "start them in parts, for example with `buffered`";
         return Err(format!("{open} steps would be open, of at most {limit}: {advice}").into());
     }
-    let bodies = replay.launches.values().map(|launch| launch.body.len());
-    let bytes: usize = bodies.chain(replay.lines.iter().map(String::len)).sum();
-    if bytes > OUTGOING_BYTES_MAX {
-        let limit = OUTGOING_BYTES_MAX;
-        return Err(format!("the new steps have {bytes} bytes of input, of at most {limit}").into());
+    let mut bytes = input.len() + open * (key.len() + STORED_STEP_BYTES);
+    bytes += replay.lines.iter().map(|line| line.len() + STORED_STEP_BYTES).sum::<usize>();
+    for (index, launch) in &replay.launches {
+        let Some(step) = replay.journal.steps.get(*index) else { continue };
+        if step.kind == StepKind::Workflow && step.target == key {
+            return Err(format!("the step {:?} would wait for this run itself", step.name).into());
+        }
+        bytes += launch.body.len() + 2 * step.target.len() + key.len() + STORED_STEP_BYTES;
+    }
+    if bytes > RECORD_BYTES_MAX {
+        let what = "the input, the open steps and the inputs of the new ones";
+        return Err(
+            format!("{what} would take {bytes} bytes, of at most {RECORD_BYTES_MAX}").into()
+        );
     }
     Ok(())
 }

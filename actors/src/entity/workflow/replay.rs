@@ -24,7 +24,10 @@ pub(super) enum Cancellation {
     #[default]
     None,
     Requested,
+    /// The function has got the error.
     Delivered,
+    /// A further request fails only steps that could wait for ever, and so spares compensation.
+    Repeated,
 }
 
 /// The outgoing message of a new step.
@@ -135,7 +138,8 @@ impl Replay {
 
     pub(super) fn hold(&mut self, index: usize, step: HeldStep) {
         self.held.insert(index, step);
-        self.ready.extend(self.order_of(index).map(|order| (order, index)));
+        let is_dropped = self.journal.steps.get(index).is_some_and(StepRecord::is_dropped);
+        self.ready.extend(self.order_of(index).filter(|_| !is_dropped).map(|order| (order, index)));
     }
 
     /// Forgets a held step, which goes on without the function. Returns whether it was held.
@@ -150,66 +154,90 @@ impl Replay {
         self.ready.extend(order.map(|order| (order, index)));
     }
 
-    /// Ends an open step early. A step that has left the run ends only with its answer.
+    /// Withdraws a step. A job or a run that has begun is cancelled, and ends with its answer.
     pub(super) fn stop(&mut self, index: usize, reason: StopReason) {
-        let Some(step) = self.journal.steps.get(index).filter(|it| it.end.is_none()) else {
+        let Some(step) = self.journal.steps.get(index).filter(|it| it.stop.is_none()) else {
             return;
         };
-        let is_local = self.launches.remove(&index).is_some() || step.kind.is_wait();
-        if !is_local && (step.stop.is_some() || step.kind == StepKind::Ask) {
+        let (kind, is_open) = (step.kind, step.end.is_none());
+        if is_open || reason == StopReason::Dropped {
+            self.journal.change(index, |step| step.stop = Some(reason));
+        }
+        if !is_open || kind == StepKind::Ask || reason == StopReason::Detached {
             return;
         }
-        self.journal.change(index, |step| step.stop = Some(reason));
-        if is_local {
-            self.complete(index, Err(WorkflowError::of_kind(WorkflowErrorKind::Cancelled, "")));
-        } else {
-            self.stopped.push(index);
+        if self.launches.remove(&index).is_some() || kind.is_wait() {
+            return self.abandon(index, false);
         }
+        self.stopped.push(index);
+        // A stuck run would not answer.
+        if kind == StepKind::Workflow && reason == StopReason::TimedOut {
+            self.abandon(index, true);
+        }
+    }
+
+    fn abandon(&mut self, index: usize, may_have_run: bool) {
+        let error = WorkflowError::of_kind(WorkflowErrorKind::Cancelled, "");
+        self.complete(index, Err(WorkflowError { may_have_run, ..error }));
     }
 
     /// Lets the function see its next result. Returns the waker of that step, or `None` if the
     /// function must wait for a message.
     pub(super) fn advance(&mut self) -> Option<Option<Waker>> {
-        let ways: [fn(&mut Replay); 3] = [Self::cancel, Self::take_signal, Self::pass_deadlines];
-        for end_steps in ways {
+        let ways: [fn(&mut Replay); 4] =
+            [Self::cancel, Self::take_signal, Self::pass_deadlines, Self::admit_dropped];
+        for find_result in ways {
             if self.ready.is_empty() && !self.is_over() {
-                end_steps(self);
+                find_result(self);
             }
         }
         let (order, index) = self.ready.pop_first().filter(|_| !self.is_over())?;
-        let step = self.journal.steps.get(index)?;
-        let end = step.end.as_ref()?;
-        if step.stop == Some(StopReason::Cancelled) && end.result.is_err() {
-            self.cancellation = Cancellation::Delivered;
-        }
-        self.now = self.now.max(end.at);
+        self.now = self.now.max(self.journal.steps.get(index)?.end.as_ref()?.at);
         self.cause = index as u64 + 1;
         self.is_live = order >= self.first_unseen;
         Some(self.held.remove(&index)?.waker)
     }
 
-    fn cancel(&mut self) {
-        if self.cancellation != Cancellation::Requested {
-            return;
+    /// The loser of a race must not win it while the winner's branch waits for an added step. Its
+    /// result counts only if the function has nothing else to wait for.
+    fn admit_dropped(&mut self) {
+        if self.held_steps().all(|(_, held, step)| step.is_dropped() || held.waker.is_none()) {
+            let ended = self.held.keys().filter_map(|index| Some((self.order_of(*index)?, *index)));
+            self.ready.extend(ended.min());
         }
+    }
+
+    fn cancel(&mut self) {
+        let is_repeated = match self.cancellation {
+            Cancellation::None | Cancellation::Delivered => return,
+            Cancellation::Requested => false,
+            Cancellation::Repeated => true,
+        };
         let exposed = self.held_steps().filter(|(_, held, step)| {
             // An ask is often a compensation, and ends by itself.
-            !held.is_shielded && step.kind != StepKind::Ask
+            let can_fail = step.kind.is_wait() || (step.kind != StepKind::Ask && !is_repeated);
+            can_fail && !held.is_shielded
         });
         for index in Vec::from_iter(exposed.map(|(index, ..)| index)) {
             self.stop(index, StopReason::Cancelled);
         }
+        if is_repeated {
+            self.cancellation = Cancellation::Delivered;
+        }
     }
 
-    /// Gives the first step that waits for a signal the first readable one. That replaces the
-    /// unreadable ones before it.
+    /// Gives the earliest awaited signal to the first step that waits for its name. A readable
+    /// signal replaces the unreadable ones before it.
     fn take_signal(&mut self) {
         let signals = &self.journal.signals;
-        let mut waits = self.held.iter().filter_map(|(index, held)| Some((*index, held.signal?)));
-        let has_signal = |name| signals.iter().any(|(_, signal)| signal.name == name);
-        let Some((index, (name, check))) = waits.find(|(_, (name, _))| has_signal(*name)) else {
-            return;
-        };
+        let mut waits = BTreeMap::new();
+        for (index, held, step) in self.held_steps().filter(|_| !signals.is_empty()) {
+            if let Some((name, check)) = held.signal.filter(|_| step.end.is_none()) {
+                waits.entry(name).or_insert((index, name, check));
+            }
+        }
+        let wait = signals.iter().find_map(|(_, signal)| waits.get(signal.name.as_str()));
+        let Some((index, name, check)) = wait.copied() else { return };
         let mut unreadable = None;
         let readable = signals.iter().position(|(number, signal)| {
             let result = (signal.name == name).then(|| check(signal.json.as_bytes()));
@@ -248,7 +276,7 @@ impl Replay {
         let open = self.held_steps().filter(|(_, _, step)| step.stop.is_none());
         let deadlines = open.filter_map(|(index, held, step)| {
             let millis = u64::try_from(held.time_limit?.as_millis()).unwrap_or(u64::MAX);
-            Some((step.began.saturating_add(millis), index))
+            Some((step.deadline.unwrap_or(step.began.saturating_add(millis)), index))
         });
         deadlines.collect()
     }

@@ -1,6 +1,10 @@
 //! The future of a step.
 
-use super::{WorkflowError, journal::StopReason, replay::Replay};
+use super::{
+    WorkflowError,
+    journal::StopReason,
+    replay::{Cancellation, Replay},
+};
 use std::{
     cell::RefCell,
     pin::Pin,
@@ -19,8 +23,8 @@ pub struct Step<T> {
 }
 
 impl<T> Step<T> {
-    /// Limits the time from the step's start. A job or a workflow is then cancelled, and the step
-    /// ends with its answer, which may still be a result.
+    /// Limits the time from the step's start. A job or a workflow is then cancelled. The step of a
+    /// job ends with its answer, which may still be a result.
     pub fn within(self, limit: Duration) -> Step<T> {
         if let Some(index) = self.index
             && let Some(held) = self.replay.borrow_mut().held.get_mut(&index)
@@ -32,7 +36,16 @@ impl<T> Step<T> {
 
     /// Lets a job or a workflow go on without this run, also after its end or its cancellation.
     pub fn detach(mut self) {
-        self.index.take().map(|index| self.replay.borrow_mut().release(index));
+        self.leave(StopReason::Detached);
+    }
+
+    fn leave(&mut self, reason: StopReason) {
+        let mut replay = self.replay.borrow_mut();
+        if let Some(index) = self.index.take().filter(|_| !replay.is_over())
+            && replay.release(index)
+        {
+            replay.stop(index, reason);
+        }
     }
 }
 
@@ -49,6 +62,13 @@ impl<T> Future for Step<T> {
         let Some(end) = replay.journal.steps.get(index).and_then(|step| step.end.clone()) else {
             return Poll::Pending;
         };
+        let stop = replay.journal.steps.get(index).and_then(|step| step.stop);
+        if stop == Some(StopReason::Cancelled)
+            && end.result.is_err()
+            && replay.cancellation == Cancellation::Requested
+        {
+            replay.cancellation = Cancellation::Delivered;
+        }
         // Decoding runs the program's code.
         drop(replay);
         let why = match (self.decode)(&end.result?) {
@@ -64,11 +84,6 @@ impl<T> Future for Step<T> {
 
 impl<T> Drop for Step<T> {
     fn drop(&mut self) {
-        let mut replay = self.replay.borrow_mut();
-        if let Some(index) = self.index.filter(|_| !replay.is_over())
-            && replay.release(index)
-        {
-            replay.stop(index, StopReason::Dropped);
-        }
+        self.leave(StopReason::Dropped);
     }
 }

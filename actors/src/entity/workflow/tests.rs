@@ -482,3 +482,140 @@ fn a_termination_ends_a_stuck_run_and_cancels_its_jobs() {
     assert_eq!(count_after(t.handle(Terminate), 3_000_000), RunCount::default());
     assert_eq!((t.run.state.status(), t.cancelled), (RunStatus::Cancelled, vec![1]));
 }
+
+#[test]
+fn a_step_that_is_added_to_the_winner_of_a_race_does_not_let_the_loser_win() {
+    async fn pay(cx: WorkflowCx, has_check: bool) -> Result<Vec<u64>, WorkflowError> {
+        let payment = async {
+            if has_check {
+                cx.job("check", WORK, &2).await?;
+            }
+            cx.job("pay", WORK, &1).await
+        };
+        match cx.race(payment, cx.sleep("limit", HOUR)).await {
+            Either::Left(paid) => Ok(vec![paid?, cx.job("ship", WORK, &3).await?]),
+            Either::Right(_) => Err("too late".into()),
+        }
+    }
+    workflow!(Old, |cx, _| pay(cx, false).await);
+    workflow!(New, |cx, _| pay(cx, true).await);
+    let mut t = Test::<Old>::start(0);
+    t.finish([1]);
+    let mut t = t.deploy::<New>();
+    t.finish([3, 2]);
+    assert_eq!(t.output(), Ok(vec![10, 30]));
+}
+
+#[test]
+fn a_changed_order_of_one_name_neither_swaps_results_nor_repeats_an_effect() {
+    async fn each(cx: WorkflowCx, items: &[u64]) -> Result<Vec<u64>, WorkflowError> {
+        let mut results = Vec::new();
+        for item in items {
+            results.push(cx.job("ship", WORK, item).await?);
+        }
+        Ok(results)
+    }
+    workflow!(Sorted, |cx, _| each(cx, &[1, 2, 3]).await);
+    workflow!(Swapped, |cx, _| each(cx, &[2, 1, 3]).await);
+    workflow!(Reversed, |cx, _| each(cx, &[4, 1]).await);
+    let mut t = Test::<Sorted>::start(0);
+    t.finish([1, 2]);
+    let mut t = t.deploy::<Swapped>();
+    t.finish([3]);
+    assert_eq!(t.output(), Ok(vec![20, 10, 30]));
+
+    let mut t = Test::<Sorted>::start(0).deploy::<Reversed>();
+    t.finish([1]);
+    t.assert_stuck("taken by an earlier step of that name");
+    assert_eq!(t.started(), [1]);
+}
+
+#[test]
+fn only_an_error_that_the_function_gets_ends_a_cancellation() {
+    workflow!(Reminder, |cx, _| {
+        let _reminder = cx.sleep("reminder", HOUR);
+        Ok(vec![cx.shielded().job("a", WORK, &1).await?, cx.job("b", WORK, &2).await?])
+    });
+    let mut t = Test::<Reminder>::start(0);
+    t.handle(Cancel);
+    t.finish([1]);
+    assert_eq!((t.run.state.status(), t.started()), (RunStatus::Cancelled, vec![1]));
+
+    let mut t = Test::<TwoJobs>::start(0);
+    t.handle(Cancel);
+    t.answer(1, Err(JobFailure::new(JobFailureKind::Permanent, "declined", 1)));
+    assert_eq!(t.run.state.status(), RunStatus::Cancelled);
+}
+
+#[test]
+fn a_further_cancellation_ends_a_wait() {
+    workflow!(Persists, |cx, _| {
+        let _ = cx.signal("first", GO).await;
+        Ok(vec![cx.signal("second", GO).await?])
+    });
+    let mut t = Test::<Persists>::start(0);
+    t.handle(Cancel);
+    assert_eq!(t.run.state.status(), RunStatus::Running);
+    t.handle(Cancel);
+    assert_eq!(t.run.state.status(), RunStatus::Cancelled);
+}
+
+#[test]
+fn a_sleep_keeps_its_deadline() {
+    workflow!(Long, |cx, _| cx.sleep("until", 2 * HOUR).await.map(|()| Vec::new()));
+    workflow!(Short, |cx, _| cx.sleep("until", HOUR).await.map(|()| Vec::new()));
+    let mut t = Test::<Long>::start(0).deploy::<Short>();
+    t.pass(HOUR);
+    assert_eq!(t.run.state.status(), RunStatus::Running);
+    t.pass(HOUR);
+    assert!(t.output().is_ok());
+}
+
+#[test]
+fn a_time_out_does_not_wait_for_a_child_and_a_run_cannot_await_itself() {
+    workflow!(Parent, |cx, is_own| {
+        let key = if is_own == 1 { "k" } else { "child" };
+        cx.workflow::<TwoJobs>("child", key, 0).within(HOUR).await
+    });
+    let mut t = Test::<Parent>::start(0);
+    t.pass(HOUR);
+    let error = t.output().unwrap_err();
+    assert_eq!((error.kind, error.may_have_run), (WorkflowErrorKind::TimedOut, true));
+    Test::<Parent>::start(1).assert_stuck("would wait for this run itself");
+}
+
+#[test]
+fn the_keys_of_open_jobs_count_toward_the_record() {
+    workflow!(Wide, |cx, _| {
+        join_all((0..500).map(|it| cx.job("part", WORK, &it))).await.into_iter().collect()
+    });
+    let mut t = Test::<Wide>::new();
+    t.run.key = "k".repeat(1_000);
+    t.handle(Start(0));
+    t.assert_stuck("bytes, of at most");
+}
+
+#[test]
+fn a_detached_job_outlasts_a_termination_and_a_dropped_ask_is_sent() {
+    workflow!(Detaches, |cx, _| {
+        cx.job("a", WORK, &1).detach();
+        drop(cx.ask::<Stock, _>("take", "s", Take(4)));
+        Ok(vec![cx.job("b", WORK, &2).await?])
+    });
+    let mut t = Test::<Detaches>::start(0);
+    t.handle(Terminate);
+    assert_eq!((t.started(), t.cancelled, t.sent), (vec![1, 2], vec![2], vec![4]));
+}
+
+#[test]
+fn the_earlier_of_two_waiting_signals_wins_a_race() {
+    workflow!(Decides, |cx, _| {
+        let stop = cx.signal("stop", Signal::<u64>::new("stop"));
+        Ok(vec![cx.race(stop, cx.signal("go", GO)).await.into_inner()?])
+    });
+    let mut t = Test::<Decides>::new();
+    t.handle(go("1"));
+    t.handle(SendSignal { name: "stop".to_owned(), ..go("2") });
+    t.handle(Start(0));
+    assert_eq!(t.output(), Ok(vec![1]));
+}
