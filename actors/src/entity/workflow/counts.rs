@@ -3,7 +3,7 @@
 //! A stuck run is counted until a time, which it extends. A run whose key was deleted thus drops
 //! out of the count without a message.
 
-use crate::entity::{Cx, Handle, Look};
+use crate::entity::{Cx, Handle};
 use serde::{Deserialize, Serialize};
 use simpledynamo_protocol::time::WallMillis;
 use std::collections::BTreeMap;
@@ -30,10 +30,6 @@ pub struct RunCount {
     /// The runs that are stuck now.
     pub stuck: u64,
 }
-
-/// Reads the counts by workflow. One without a failed or stuck run may be missing.
-#[derive(Serialize, Deserialize)]
-pub struct GetCounts;
 
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Recount {
@@ -79,11 +75,4 @@ impl Handle<Recount> for RunCounts {
     }
 }
 
-impl Look<GetCounts> for RunCounts {
-    type Reply = BTreeMap<String, RunCount>;
-    fn look(&self, _: GetCounts, cx: &Cx<Self>) -> Self::Reply {
-        self.at(cx.now)
-    }
-}
-
-crate::entity!(RunCounts as "@workflows": Recount, GetCounts);
+crate::entity!(RunCounts as "@workflows": Recount);

@@ -25,7 +25,7 @@ mod tests;
 
 pub use context::WorkflowCx;
 #[doc(hidden)]
-pub use counts::{GetCounts, RunCount, RunCounts};
+pub use counts::{RunCount, RunCounts};
 #[doc(hidden)]
 pub use description::{DescribeRun, RunDescription, RunSummary, StepDescription};
 pub use entity_calls::RunOutput;

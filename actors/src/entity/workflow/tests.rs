@@ -473,7 +473,7 @@ fn a_termination_ends_a_stuck_run_and_cancels_its_jobs() {
         counts.now = now;
         let changes = effects.sent::<RunCounts, counts::Recount>();
         changes.into_iter().for_each(|(_, change)| drop(counts.handle(change).unwrap()));
-        counts.look(GetCounts).unwrap()["test"]
+        counts.state.at(now)["test"]
     };
     assert_eq!(count_after(t.handle(Resume), 0), RunCount { failed: 0, stuck: 1 });
     t.run.now = 1_800_000;
