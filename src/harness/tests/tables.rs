@@ -148,6 +148,8 @@ fn a_renamed_entity_has_its_own_pages_and_a_deleted_one_has_none() {
     t.advance(ms(2_000)).unwrap();
     let mut run = |(key, command)| {
         let outcome = t.ask_key(NodeId(5554), key, command).unwrap();
+        // A transaction replies while its intents still hold the pages of both keys.
+        t.advance(ms(500)).unwrap();
         t.until_pages_settle().unwrap();
         let pages = |key| t.ids().into_iter().map(|id| t.page_count(id, key)).sum::<usize>();
         (outcome, pages("store/a"), pages("store/b"))
