@@ -19,8 +19,10 @@ mod web;
 use checkout::Checkout;
 use payments::{CHARGE, Ledger, REFUND, charge, refund};
 use simpledynamo::{Components, RetryPolicy, Workflow};
-use std::process::ExitCode;
+use std::{process::ExitCode, time::Duration};
 use stock::Stock;
+
+const SECOND: Duration = Duration::from_secs(1);
 
 /// The shop with `W` as its process. The tests also give it other versions.
 fn shop<W: Workflow>() -> Components {
@@ -30,7 +32,7 @@ fn shop<W: Workflow>() -> Components {
         .workflow::<W>()
         .worker(CHARGE, charge)
         .worker(REFUND, refund)
-        .retry(REFUND.name(), RetryPolicy::forever())
+        .retry(REFUND.name(), RetryPolicy::forever().backoff(SECOND / 5, SECOND))
 }
 
 fn main() -> ExitCode {
