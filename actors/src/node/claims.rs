@@ -15,9 +15,15 @@ use simpledynamo_protocol::{
 };
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-pub(super) fn own_claim(identity: &Identity, ring: &Ring, peer: PeerIdentity) -> FoundingClaim {
+pub(super) fn own_claim(
+    identity: &Identity,
+    peers: &PeerStatuses,
+    ring: &Ring,
+    peer: PeerIdentity,
+) -> FoundingClaim {
     let is_voter = identity.is_member() && identity.learner().is_none();
-    identity.claim(peer.id, peer.store).with_map(ring, is_voter, peer.id, peer.store)
+    let claim = identity.claim(peer.id, peer.store).with_map(ring, is_voter, peer.id, peer.store);
+    peers.foundings().vouch(claim, peer.id, peer.incarnation)
 }
 
 pub(super) struct ClaimCheck<'a> {
@@ -32,7 +38,7 @@ impl ClaimCheck<'_> {
     pub(super) fn run(&self, claims: Claims) -> Result<(), Refusal> {
         let theirs = claims.theirs.unwrap_or(FoundingClaim::OF_OLDER_VERSION);
         // Another handshake may have given this node an id since it sent its claim.
-        let verdict = judge(own_claim(&self.identity(), &self.ring, self.peer), theirs);
+        let verdict = judge(own_claim(&self.identity(), self.peers, &self.ring, self.peer), theirs);
         #[cfg(feature = "broken-rules")]
         let (verdict, theirs) = crate::broken::operator::claim_check(verdict, theirs);
         if verdict == FoundingVerdict::Refuse {

@@ -195,7 +195,7 @@ impl Inbound for Dispatcher {
 
     fn claim(&self, peer: PeerIdentity) -> FoundingClaim {
         let ring = self.ring.get();
-        own_claim(&self.identity(), &ring, peer)
+        own_claim(&self.identity(), &self.peers, &ring, peer)
     }
 
     fn check_claims(&self, peer: PeerIdentity, claims: Claims) -> Result<(), Refusal> {

@@ -124,6 +124,14 @@ impl FoundingTable {
         self.peers.get(&peer).map(|(_, result)| *result)
     }
 
+    /// Also vouches for a peer whose running incarnation this node has accepted while neither had an
+    /// id. A node records a store only when its peer dials, which may be after it has got the id.
+    #[must_use]
+    pub fn vouch(&self, claim: FoundingClaim, peer: NodeId, incarnation: u64) -> FoundingClaim {
+        let is_pending = self.peers.get(&peer) == Some(&(incarnation, PeerFounding::Pending));
+        FoundingClaim { knows_store: claim.knows_store || is_pending, ..claim }
+    }
+
     /// The nodes of `ring` whose last handshake had this result.
     #[must_use]
     pub fn with(&self, ring: &Ring, result: PeerFounding) -> Vec<NodeId> {
@@ -194,6 +202,18 @@ mod tests {
             let theirs = FoundingClaim { founding, ..FoundingClaim::default() };
             let verdict = judge(own.with_map(&ring, is_voter, NodeId(peer), store), theirs);
             assert_eq!(verdict, expected, "{case:?}");
+        }
+    }
+
+    #[test]
+    fn a_peer_that_was_dialed_before_the_id_existed_may_dial_afterwards() {
+        let mut table = FoundingTable::default();
+        table.record(NodeId(2), 7, PeerFounding::Pending);
+        table.record(NodeId(3), 7, PeerFounding::Foreign);
+        let own = FoundingClaim { founding: Id(1), ..FoundingClaim::default() };
+        let theirs = FoundingClaim { founding: Unknown, ..FoundingClaim::default() };
+        for (peer, incarnation, expected) in [(2, 7, Accept), (2, 8, Refuse), (3, 7, Refuse)] {
+            assert_eq!(judge(table.vouch(own, NodeId(peer), incarnation), theirs), expected);
         }
     }
 
