@@ -205,7 +205,7 @@ fn a_job_whose_last_try_dies_with_its_node_answers() {
     let mut t = start(simulation, [Do::Start(Plan::SucceedAfter(5_000))]);
     await_tries(&mut t, 1);
     NODES.into_iter().for_each(|node| t.crash(node));
-    NODES.into_iter().for_each(|node| _ = t.restart(node).keep_disk());
+    NODES.into_iter().for_each(|node| t.restart(node).keep_disk());
     assert!(matches!(&answers(t)[..], [Err((Exhausted, why, _))] if why.contains("may have died")));
 }
 

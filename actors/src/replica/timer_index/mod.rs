@@ -10,7 +10,8 @@
 mod counts;
 mod due_times;
 mod kind;
-#[cfg(all(test, feature = "harness"))]
+#[cfg(test)]
+#[cfg(feature = "harness")]
 mod model_tests;
 mod refill;
 
