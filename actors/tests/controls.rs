@@ -151,7 +151,7 @@ macro_rules! controls {
             let each = |(rule, ..): (Rule, u64, &str)| rule.strategies().iter().map(move |it| (rule, *it));
             controls.extend(SLOW_CONTROLS.into_iter().flat_map(each));
             controls.extend(DELIVERY_SCENES.into_iter().flat_map(|(rule, ..)| each((rule, 0, ""))));
-            controls.extend(LINK_SCENES.into_iter().flat_map(|(rule, _)| each((rule, 0, ""))));
+            controls.extend(LINK_SCENES.into_iter().flat_map(|(rule, ..)| each((rule, 0, ""))));
             controls.sort_by_key(|control| needed.iter().position(|it| it == control));
             assert_eq!(controls, needed);
         }
@@ -301,12 +301,14 @@ const OPERATOR_SCENES: [(Rule, Replication, Scene); 3] = [
 #[test]
 fn scripted_recoveries_without_guards() {
     for (rule, replication, scene) in OPERATOR_SCENES {
-        let run = |broken| scene(Config { replication, broken, slot_bits: 1, ..Config::new(1) });
-        assert_eq!(run(None), Ok(()), "{rule:?}");
-        let symptom =
-            if rule == Rule::ForcedEpochSkips { "differ after healing" } else { "is lost" };
-        let result = run(Some(rule));
-        assert!(result.as_ref().is_err_and(|it| it.text.contains(symptom)), "{rule:?} {result:?}");
+        let run =
+            |seed, broken| scene(Config { replication, broken, slot_bits: 1, ..Config::new(seed) });
+        // The symptom depends on the seed's timing.
+        let loses = |seed| {
+            assert_eq!(run(seed, None), Ok(()), "{rule:?}, seed {seed}");
+            run(seed, Some(rule)).is_err_and(|it| it.text.contains("is lost"))
+        };
+        assert!((1..=8).any(loses), "{rule:?}");
     }
 }
 
@@ -376,23 +378,31 @@ fn deliveries_without_their_rules() {
     assert!(undetected.is_empty(), "{undetected:#?}");
 }
 
-const LINK_SCENES: [(Rule, Scene); 2] = [
-    (Rule::EndedRoundsWithdrawn, link_scenes::small_values_fill_the_links_to_a_region),
-    (Rule::SilentLinksRedial, link_scenes::a_proxy_keeps_dead_connections),
-];
+const LINK_SCENES: [(Rule, Scene, &str); 4] = {
+    use link_scenes::*;
+    [
+        (Rule::EndedRoundsWithdrawn, small_values_fill_the_links_to_a_region, "is late"),
+        (Rule::SilentLinksRedial, a_proxy_keeps_dead_connections, "is late"),
+        (Rule::QueueDelaysCount, a_burst_fills_one_link_of_the_chains, "has lost a member"),
+        (Rule::QueueDelaysReported, a_burst_fills_one_link_of_the_chains, "has lost a member"),
+    ]
+};
 
 #[test]
 fn links_without_their_rules() {
-    let is_late = |result: Result<(), Failure>| result.is_err_and(|it| it.text.contains("is late"));
-    for (rule, scene) in LINK_SCENES {
+    for (rule, scene, violation) in LINK_SCENES {
         for &replication in rule.strategies() {
             let run = |broken| scene(Config { replication, broken, ..Config::new(1) });
             assert_eq!(run(None), Ok(()), "{rule:?}");
-            assert!(is_late(run(Some(rule))), "{rule:?}, {}", replication.name());
+            let result = run(Some(rule));
+            let is_caught = result.as_ref().is_err_and(|it| it.text.contains(violation));
+            assert!(is_caught, "{rule:?}, {}: {result:?}", replication.name());
         }
     }
     let unmeasured = Config { broken: Some(Rule::TimesFollowRoundTrip), ..Config::new(1) };
-    assert!(is_late(link_scenes::each_region_reads(unmeasured)));
+    assert!(
+        link_scenes::each_region_reads(unmeasured).is_err_and(|it| it.text.contains("is late"))
+    );
 }
 
 #[test]

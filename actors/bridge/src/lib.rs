@@ -31,6 +31,7 @@ pub mod link;
 pub mod listen;
 pub mod net;
 mod peer_addresses;
+mod saturation;
 pub mod send_queue;
 mod silence;
 #[cfg(test)]
@@ -221,6 +222,7 @@ impl Bridge {
             dial_back,
             (settings.limits.frame_bytes, settings.request_lifetime()),
             redialing(true),
+            links.clone(),
             counters.clone(),
             recorder.clone(),
         );
@@ -408,6 +410,14 @@ impl BridgeSender {
     #[doc(hidden)]
     pub fn losses(&self, peer: NodeId) -> u64 {
         self.links.0.read().get(&peer).map_or(0, Link::losses)
+    }
+
+    /// The peers whose link, in either direction, was saturated and has moved bytes since the last
+    /// call.
+    #[doc(hidden)]
+    pub fn take_saturated(&self) -> Vec<NodeId> {
+        let links = self.links.0.read();
+        links.iter().filter(|(_, link)| link.take_saturated()).map(|(peer, _)| *peer).collect()
     }
 
     #[must_use]

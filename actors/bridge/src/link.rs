@@ -30,6 +30,7 @@ use super::{
     },
     net::Net,
     peer_addresses::PeerAddresses,
+    saturation::Backlog,
     send_queue::{Dropped, FrameKind, FrameNumber, SendQueue},
     silence::Silence,
 };
@@ -55,7 +56,7 @@ use std::{
     rc::Rc,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     task::Poll,
     time::Duration,
@@ -125,6 +126,8 @@ struct Shared {
     connections: AtomicU64,
     /// This link's dropped frames and ended connections.
     losses: AtomicU64,
+    /// Whether either direction was saturated and has moved bytes since [`Link::take_saturated`].
+    is_saturated: AtomicBool,
     batches: Histogram,
 }
 
@@ -156,6 +159,7 @@ struct Queue {
     writing_frames: u64,
     state: State,
     silence: Silence,
+    backlog: Backlog,
     drops: Drops,
     /// The protocol version of the last connection.
     version: u16,
@@ -248,6 +252,7 @@ impl Link {
             logs: LinkLogs::default(),
             connections: AtomicU64::new(0),
             losses: AtomicU64::new(0),
+            is_saturated: AtomicBool::new(false),
             batches: Histogram::default(),
         }))
     }
@@ -475,6 +480,14 @@ impl Link {
         self.0.losses.load(Ordering::Relaxed)
     }
 
+    pub(super) fn mark_saturated(&self) {
+        self.0.is_saturated.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn take_saturated(&self) -> bool {
+        self.0.is_saturated.swap(false, Ordering::Relaxed)
+    }
+
     /// Returns the counters of all links, in which the caller counts the cause.
     fn count_losses(&self, losses: u64) -> MutexGuard<'_, Counters> {
         self.0.losses.fetch_add(losses, Ordering::Relaxed);
@@ -630,6 +643,9 @@ impl Link {
         if queue.waiting.is_empty() {
             (queue.traced, queue.first_expiry) = (false, None);
         }
+        if frames == 0 {
+            queue.backlog.end();
+        }
         queue.writing_bytes = batch.len();
         queue.writing_frames = frames;
         if dropped.has_proposal {
@@ -649,7 +665,7 @@ impl Link {
         if let Some(result) = poll_immediate(&mut output).await {
             return result;
         }
-        self.0.queue.lock().waiting.fall_behind();
+        self.0.queue.lock().fall_behind();
         let mut stalled = pin!(sleep(STALL_TIME_MAX));
         loop {
             self.0.queue.lock().check_open()?;
@@ -657,7 +673,11 @@ impl Link {
                 biased;
                 result = &mut output => {
                     // The other end reads, so the polls only wait behind other frames.
-                    self.0.queue.lock().silence.restart();
+                    let mut queue = self.0.queue.lock();
+                    queue.silence.restart();
+                    if result.is_ok() && queue.backlog.persists() {
+                        self.mark_saturated();
+                    }
                     return result;
                 }
                 () = &mut stalled => {
@@ -716,6 +736,7 @@ impl Link {
     fn lost(&self) {
         let mut queue = self.0.queue.lock();
         queue.writing_bytes = 0;
+        queue.backlog.end();
         let mut counters = self.count_losses(1);
         counters.disconnects += 1;
         counters.lost += std::mem::take(&mut queue.writing_frames);
@@ -756,6 +777,11 @@ impl Queue {
     fn close(&mut self, why: &'static str) {
         self.state = State::Closing(why);
         self.clock = PeerClock::Unknown;
+    }
+
+    fn fall_behind(&mut self) {
+        self.waiting.fall_behind();
+        self.backlog.persists();
     }
 
     fn check_open(&self) -> io::Result<()> {

@@ -19,13 +19,14 @@
 //! A closed connection is counted and logged, but does not affect the peer's liveness.
 
 use super::{
-    Counters, Inbound, PeerIdentity,
+    Counters, Inbound, Links, PeerIdentity,
     codec::{CodecError, Decoded, Decoder},
     dial_back::{DialBack, Dialer},
     handshake::{self, HandshakeError, IDENTIFY_ONLY, with_timeout},
     hello::{Credentials, Hello, RING_HAS_CHANGED, Refusal, VERSION_PAST},
     link::{CONNECTION_LOG_BURST, NO_DEADLINE},
     net::Net,
+    saturation::Backlog,
 };
 use crate::flow::Recorder;
 use bytes::BytesMut;
@@ -69,6 +70,7 @@ struct Shared {
     frame_bytes: usize,
     request_lifetime: Duration,
     inbound: Rc<dyn Inbound>,
+    links: Links,
     counters: Arc<Mutex<Counters>>,
     recorder: Recorder,
     active: RefCell<ActiveConnections>,
@@ -107,6 +109,7 @@ impl PeerListener {
         dial_back: Rc<DialBack>,
         (frame_bytes, request_lifetime): (usize, Duration),
         inbound: Rc<dyn Inbound>,
+        links: Links,
         counters: Arc<Mutex<Counters>>,
         recorder: Recorder,
     ) -> PeerListener {
@@ -116,6 +119,7 @@ impl PeerListener {
             frame_bytes,
             request_lifetime,
             inbound,
+            links,
             counters,
             recorder,
             active: RefCell::default(),
@@ -297,6 +301,7 @@ impl PeerListener {
         let lifetime = self.0.request_lifetime.as_millis();
         let lifetime = u64::try_from(lifetime).unwrap_or(u64::MAX);
         let first_deadline = admitted.since.saturating_add(lifetime);
+        let mut backlog = Backlog::default();
         let mut superseded = std::pin::pin!(admitted.close.notified());
         loop {
             if received.is_empty() && received.capacity() > IDLE_CAPACITY_MAX {
@@ -323,6 +328,13 @@ impl PeerListener {
                 self.0.counters.lock().damaged += 1;
                 io::Error::new(io::ErrorKind::InvalidData, error)
             })?;
+            if received.is_empty() {
+                backlog.end();
+            } else if backlog.persists()
+                && let Some(link) = self.0.links.0.read().get(&admitted.peer.id)
+            {
+                link.mark_saturated();
+            }
         }
     }
 

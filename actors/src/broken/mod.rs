@@ -263,6 +263,10 @@ rules! {
     EndedRoundsWithdrawn,
     /// A node dials a peer again that answers no status poll. Disabled: it keeps the connection.
     SilentLinksRedial,
+    /// The age of a probe on a saturated link counts as its round trip. Disabled: only answers count.
+    QueueDelaysCount,
+    /// With chains, nodes report their saturated links. Disabled: each knows only its own.
+    QueueDelaysReported,
 }
 
 impl Rule {
@@ -364,6 +368,8 @@ impl Rule {
             | Rule::RestartNeedsAllMembers
             | Rule::ForcedEpochSkips
             | Rule::HotSenderStays
+            | Rule::QueueDelaysCount
+            | Rule::QueueDelaysReported
             | Rule::DurableSeat => &[Replication::Chain],
         }
     }

@@ -10,6 +10,7 @@
 
 mod checks;
 mod log_filter;
+mod queues;
 mod subscribers;
 
 use self::log_filter::LivenessLog;
@@ -39,6 +40,7 @@ const FROM_ROUTER: Route<'_> = Route::new(FlowActor::Router, FlowActor::Detector
 pub struct DetectorDeps {
     pub node: NodeContext,
     pub bridge: BridgeSender,
+    pub has_chains: bool,
     /// Runs before the listeners hear of a change.
     pub on_change: Box<dyn Fn(NodeId, Liveness)>,
     pub listeners: Vec<Recipient<LivenessChanged>>,
@@ -173,6 +175,7 @@ impl Actor for Detector {
             if now.since(mem::replace(&mut detector.last_tick, now)) >= TICK / 2 {
                 detector.serve_subscribers(now);
                 detector.advance_checks(now);
+                detector.measure_queues(now);
             }
             for (node, logs) in &mut detector.logs {
                 if let Some(left_out) = logs.due(now) {

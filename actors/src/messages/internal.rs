@@ -122,6 +122,11 @@ pub struct TimedOut {
 #[rtype(result = "()")]
 pub struct ProbeAnswered(pub NodeId, pub message::RpcId);
 
+/// Bridge → detector: this peer reports the queue on one of its links.
+#[derive(Message, Clone, Copy, Debug)]
+#[rtype(result = "()")]
+pub struct QueueReported(pub NodeId, pub message::QueueDelay);
+
 /// Router → detector: a suspected node has answered.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "()")]

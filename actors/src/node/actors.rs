@@ -40,7 +40,7 @@ use crate::{
         Router, RouterPart,
         scan::{self, Scan, ScanDeps},
     },
-    settings::Settings,
+    settings::{Replication, Settings},
     transaction::{Initiator, LeaseManager, NodeLinks, Transactions},
 };
 use futures::future::{FutureExt, join3};
@@ -311,6 +311,7 @@ impl Node {
         let deps = DetectorDeps {
             node: self.context(),
             bridge: self.bridge.sender(),
+            has_chains: self.state.settings.replication == Replication::Chain,
             listeners: routers.chain([membership, notifier]).collect(),
             // A peer that has never answered has not been stopped by a message of this node.
             on_change: Box::new(move |peer, liveness| {

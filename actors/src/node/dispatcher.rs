@@ -12,7 +12,9 @@ use crate::{
     broken::{Rule, is_broken},
     common::{current_ring::CurrentRing, peer_status::PeerStatuses, shards::Shards},
     flow::{Cause, Recorder, is_observed},
-    messages::{ClientLinks, FromNode, MessageBatcher, PeerConnected, ProbeAnswered, Probed},
+    messages::{
+        ClientLinks, FromNode, MessageBatcher, PeerConnected, ProbeAnswered, Probed, QueueReported,
+    },
     pages::PageCache,
     remote::RemoteService,
     replica::ReplicaHandle,
@@ -118,7 +120,11 @@ impl Inbound for Dispatcher {
                     addresses.detector.do_send(Probed { node: from, probe, cause });
                 }
                 Message::Alive(alive) => addresses.detector.do_send(ProbeAnswered(from, alive.rpc)),
-                _ => {}
+                message => {
+                    if let Some(report) = message.extension() {
+                        addresses.detector.do_send(QueueReported(from, report));
+                    }
+                }
             },
             Actor::Sync => addresses.anti_entropy.do_send(FromNode { from, message, cause, epoch }),
             Actor::Scan => addresses.scan.do_send(FromNode { from, message, cause, epoch }),

@@ -165,6 +165,11 @@ fn a_region_keeps_serving_while_large_values_fill_its_links() -> Result<(), Fail
 }
 
 #[test]
+fn a_sudden_queue_neither_changes_a_chain_nor_repeats_its_writes() -> Result<(), Failure> {
+    link_scenes::a_burst_fills_one_link_of_the_chains(config(Replication::Chain))
+}
+
+#[test]
 fn a_peer_is_told_of_dropped_accepts_once_its_link_has_room() -> Result<(), Failure> {
     let mut t = three_nodes(config(Replication::Quorum));
     let reports = |t: &Sim| t.traffic_by_type().get("Missed").map_or(0, |(count, _)| *count);

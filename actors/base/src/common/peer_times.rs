@@ -5,7 +5,10 @@
 
 use parking_lot::Mutex;
 use simpledynamo_protocol::{
-    overload::round_trip::{RoundTrip, RoundTrips},
+    overload::{
+        queue_delay::QueueStep,
+        round_trip::{RoundTrip, RoundTrips},
+    },
     ring::NodeId,
     time::Time,
 };
@@ -78,6 +81,22 @@ impl PeerTimes {
         let mut measurements = self.0.measurements.lock();
         measurements.answered.insert(peer, now);
         measurements.round_trips.add(now, peer, took);
+        self.publish(&measurements);
+    }
+
+    /// See [`RoundTrips::saturated`].
+    #[must_use]
+    pub fn saturated(&self, now: Time, peer: NodeId) -> QueueStep {
+        let mut measurements = self.0.measurements.lock();
+        let step = measurements.round_trips.saturated(now, peer);
+        self.publish(&measurements);
+        step
+    }
+
+    /// See [`RoundTrips::reported`].
+    pub fn reported(&self, now: Time, link: [NodeId; 2], delay: Duration) {
+        let mut measurements = self.0.measurements.lock();
+        measurements.round_trips.reported(now, link, delay);
         self.publish(&measurements);
     }
 

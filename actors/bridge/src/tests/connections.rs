@@ -339,6 +339,32 @@ fn peer_that_does_not_read_costs_a_bounded_buffer_and_is_disconnected() {
     });
 }
 
+/// The simulated network delivers whole frames, so only this test covers the receiving end.
+#[test]
+fn both_ends_notice_a_saturated_link_and_neither_a_quick_one() {
+    for (round_trip, is_saturated) in [(Duration::ZERO, false), (Duration::from_millis(10), true)] {
+        run(async {
+            tokio::time::pause();
+            let net = MemoryNet::default();
+            net.set_round_trip(round_trip);
+            let (two, at_two) = start(&net, &settings(2)).await;
+            let (one, _) = start(&net, &settings(1)).await;
+            connected(&one, TWO).await;
+            connected(&two, ONE).await;
+            let large = Prepare { key: vec![7; 200_000].into(), ballot: Default::default() };
+            one.send(TWO, &large.into(), Cause::NONE);
+            until(|| !at_two.received().is_empty()).await;
+            for (end, peer) in [(&one, TWO), (&two, ONE)] {
+                assert_eq!(
+                    end.sender().take_saturated(),
+                    Vec::from_iter(is_saturated.then_some(peer))
+                );
+                assert_eq!(end.sender().take_saturated(), []);
+            }
+        });
+    }
+}
+
 #[test]
 fn a_large_message_is_delivered_despite_smaller_limits() {
     run(async {

@@ -228,6 +228,7 @@ fn ring_examples(rpc: RpcId) -> Vec<Message> {
         .into(),
         Returns { numbers: vec![(NodeId(2), 3)], absent: vec![NodeId(4)] }.into(),
         Suspected {}.into(),
+        QueueDelay { peer: NodeId(2), millis: 300 }.into(),
     ]
 }
 
@@ -411,6 +412,7 @@ const GOLDEN: &[(u16, &str, &str)] = &[
     (92, "Delegated", "150000005c00ddfb06640e03612f78020aac02030442555359"),
     (93, "Returns", "0c0000005d007056686b050102030104"),
     (94, "Suspected", "070000005e004ae2e93e00"),
+    (95, "QueueDelay", "0a0000005f00d4abfdf40302ac02"),
 ];
 
 /// Returns example traces, each with its hex frame around the empty message [`Missed`].

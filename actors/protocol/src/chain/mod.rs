@@ -292,7 +292,7 @@ impl Chain {
     /// Sets the measured round trips. A chain's time-outs follow the slowest of its own replicas.
     pub fn set_round_trips(&mut self, round_trips: &RoundTrips) {
         for range in self.ranges.values_mut() {
-            range.round_trip = round_trips.slowest_of(range.replicas.iter().copied());
+            range.round_trip = round_trips.slowest_along(&range.replicas);
         }
     }
 

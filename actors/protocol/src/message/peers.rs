@@ -31,6 +31,16 @@ pub struct Missed {}
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Suspected {}
 
+/// Tells a node of the [queueing delay](crate::overload::queue_delay) between the sender and a third
+/// node. A write along a chain crosses links that its router does not measure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct QueueDelay {
+    /// The other end of the link.
+    pub peer: NodeId,
+    /// The delay in milliseconds.
+    pub millis: u32,
+}
+
 /// Tells a node that the sender's background work is behind, so that it throttles its writers. All
 /// nodes get it once a second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

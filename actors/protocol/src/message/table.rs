@@ -337,6 +337,8 @@ messages! {
     93 Returns: Client -> Client, IN_ORDER;
     // Suspicions without dropped messages.
     94 Suspected: Detector -> Sync, IN_ORDER;
+    // Saturated links of chains.
+    95 QueueDelay: Detector -> Detector, IN_ORDER;
 }
 
 impl Message {

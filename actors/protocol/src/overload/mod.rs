@@ -12,6 +12,7 @@ pub mod hold;
 mod lane;
 pub mod pacing;
 pub mod proximity;
+pub mod queue_delay;
 pub mod round_trip;
 pub mod transfer_window;
 pub mod window;

@@ -3,6 +3,7 @@
 //! Each time-out is a multiple of the expected round trip, and its setting is its minimum. A dead
 //! node gives no sample, so its death is found as soon as on a cluster that measures nothing.
 
+use super::queue_delay::{QueueDelays, QueueStep};
 use crate::{ring::NodeId, time::Time};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,9 +13,9 @@ use std::{
 /// The samples per estimate. Status polls give one a second.
 const SAMPLES: usize = 4;
 /// Longer round trips count as this long, so that a stalled peer cannot disable the time-outs.
-const SAMPLE_MAX: Duration = Duration::from_secs(1);
+pub(super) const SAMPLE_MAX: Duration = Duration::from_secs(1);
 /// A peer's estimate stops counting for the cluster after this long without a sample.
-const SAMPLE_LIFETIME: Duration = Duration::from_secs(5);
+pub(super) const SAMPLE_LIFETIME: Duration = Duration::from_secs(5);
 
 /// An expected round-trip time. With the default, every time-out equals its setting.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -87,37 +88,57 @@ impl Samples {
 #[derive(Clone, Debug, Default)]
 pub struct RoundTrips {
     samples: BTreeMap<NodeId, Samples>,
+    queues: QueueDelays,
     /// The peers that have been suspected since their last sample. No wait is extended for them.
     suspected: BTreeSet<NodeId>,
 }
 
 impl RoundTrips {
     pub fn add(&mut self, now: Time, peer: NodeId, took: Duration) {
-        self.samples.entry(peer).or_default().add(now, took);
+        // The frequent probes of a queue would displace all other samples.
+        if !self.queues.answered(now, peer, took) {
+            self.samples.entry(peer).or_default().add(now, took);
+        }
         self.suspected.remove(&peer);
+    }
+
+    /// Notes that a saturated link to or from `peer` has moved bytes.
+    pub fn saturated(&mut self, now: Time, peer: NodeId) -> QueueStep {
+        let Some(step) = self.queues.moved(now, peer) else { return QueueStep::Wait };
+        // The suspicion may have come before the time-outs had followed the queue.
+        if step != QueueStep::Probe {
+            self.suspected.remove(&peer);
+        }
+        step
+    }
+
+    /// Notes the queueing delay between two other nodes, which a write along a chain may meet.
+    pub fn reported(&mut self, now: Time, link: [NodeId; 2], delay: Duration) {
+        self.queues.reported(now, link, delay);
     }
 
     pub fn suspect(&mut self, peer: NodeId) {
         self.suspected.extend(self.samples.contains_key(&peer).then_some(peer));
     }
 
-    /// Forgets the peers that have stopped answering. Returns whether there were any.
+    /// Forgets the peers that have stopped answering, and old delays. Returns whether there were any.
     pub fn expire(&mut self, now: Time) -> bool {
         let before = self.samples.len();
         self.samples
             .retain(|_, it| it.added.is_some_and(|added| now.since(added) < SAMPLE_LIFETIME));
         self.suspected.retain(|peer| self.samples.contains_key(peer));
-        self.samples.len() < before
+        self.queues.expire(now) || self.samples.len() < before
     }
 
     #[must_use]
     pub fn of(&self, peer: NodeId) -> RoundTrip {
-        RoundTrip(self.samples.get(&peer).map(Samples::expected).unwrap_or_default())
+        let sampled = self.samples.get(&peer).map(Samples::expected).unwrap_or_default();
+        RoundTrip(sampled.max(self.queues.of(peer)))
     }
 
     /// The expected round trip to each peer that has answered recently.
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, RoundTrip)> {
-        self.samples.iter().map(|(peer, samples)| (*peer, RoundTrip(samples.expected())))
+        self.samples.keys().map(|peer| (*peer, self.of(*peer)))
     }
 
     /// The shortest of each peer's last round trips.
@@ -128,13 +149,21 @@ impl RoundTrips {
 
     #[must_use]
     pub fn slowest(&self) -> RoundTrip {
-        self.slowest_of(self.samples.keys().copied())
+        let between = self.queues.between(|end| !self.suspected.contains(&end));
+        self.slowest_of(self.samples.keys().copied()).max(RoundTrip(between))
     }
 
     #[must_use]
     pub fn slowest_of(&self, peers: impl Iterator<Item = NodeId>) -> RoundTrip {
         let trusted = peers.filter(|peer| !self.suspected.contains(peer));
         trusted.map(|peer| self.of(peer)).max().unwrap_or_default()
+    }
+
+    /// The longest round trip to or between the replicas of a chain.
+    #[must_use]
+    pub fn slowest_along(&self, replicas: &[NodeId]) -> RoundTrip {
+        let counts = |end| replicas.contains(&end) && !self.suspected.contains(&end);
+        self.slowest_of(replicas.iter().copied()).max(RoundTrip(self.queues.between(counts)))
     }
 
     /// The median round trip without queues. A peer that is always behind does not change it.

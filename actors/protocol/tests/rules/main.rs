@@ -39,6 +39,7 @@ mod nested_locks;
 mod overload;
 mod pages;
 mod proposer;
+mod queue_delays;
 mod ring_changes;
 mod router;
 mod router_reads;
