@@ -360,6 +360,37 @@ fn a_check_is_forgotten_when_its_range_changes() {
     assert_eq!(fx.catch_up.state(), IN_SYNC);
 }
 
+/// A learner has checked all ranges and waits for pages, when a range gets a replica with a further
+/// key. Returns whether it has that key once it is in sync. A check is forgotten by the range's `since`.
+fn copies_from_a_new_replica(is_check_forgotten: bool) -> bool {
+    let mut fx = Fixture::new(5, true);
+    fx.has_pages = false;
+    fx.start();
+    fx.run_until(20 * SECOND, |fx| fx.awaits_pages);
+    let mut keys = (0..).map(|number| Key::from(format!("k{number}").as_str()));
+    let key = keys.find(|key| fx.ring.locate(key).replicas.contains(&ME)).unwrap();
+    let id = fx.ring.range_of_key(&key);
+    let mut map = fx.ring.map().successor();
+    let range = map.ranges.iter_mut().find(|range| range.id == id).unwrap();
+    let newcomer = (1..=5).map(NodeId).find(|node| !range.replicas.contains(node)).unwrap();
+    *range.replicas.iter_mut().find(|node| **node != ME).unwrap() = newcomer;
+    if is_check_forgotten {
+        range.since = map.epoch;
+    }
+    fx.ring = Ring::of(map).unwrap();
+    fx.catch_up.adopt(fx.ring.clone());
+    fx.keys.insert((id, key.prefix()), key.clone());
+    fx.has_pages = true;
+    assert_eq!(fx.state_after(5 * SECOND), IN_SYNC);
+    fx.installed.contains(&key)
+}
+
+#[test]
+fn control_a_check_outlasts_the_change_of_its_range() {
+    assert!(copies_from_a_new_replica(true));
+    assert!(!copies_from_a_new_replica(false));
+}
+
 #[test]
 fn the_running_checks_with_a_peer_that_has_lost_its_store_are_repeated() {
     let mut fx = Fixture::new(5, false);
