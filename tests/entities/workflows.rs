@@ -113,6 +113,8 @@ fn a_run_is_started_drawn_signalled_awaited_and_cancelled() {
     assert_eq!(cluster.run("workflows wait sum/a").unwrap(), "-7\n");
     let run = parsed(&cluster, "show sum/a");
     assert_eq!((&run["status"], &run["steps"][1]["result"]), (&json!("completed"), &json!("1")));
+    let entity = cluster.run("entities show sum/a").unwrap();
+    assert!(entity.contains(r#""name":"addend""#), "{entity}");
 
     for _ in 0..2 {
         expect(&cluster, "signal sum/early go 2 --id once", 0, &["sum/early has not started"]);

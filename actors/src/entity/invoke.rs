@@ -238,7 +238,11 @@ fn handle<E: Handle<M> + Takes<M>, M: DeserializeOwned>(
         let reply = state.try_handle(message, &mut cx);
         let reply = reply.map_err(|_| refused::<E>(handling, FOREIGN_ERROR))?;
         let effects = cx.into_effects().map_err(|refusal| refused_for::<E>(handling, refusal))?;
-        let state = encoding::encode_state(&state, handling.state.map(|(_, old)| &old[..]));
+        let state = if E::HAS_FIXED_LAYOUT {
+            encoding::encode_fixed(&state)
+        } else {
+            encoding::encode_state(&state, handling.state.map(|(_, old)| &old[..]))
+        };
         Ok(Handled {
             state: Some(state.map_err(|why| unencodable::<E>(handling, "state", &why))?),
             reply: encoded_reply::<E, _>(handling, &reply)?,

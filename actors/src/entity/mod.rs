@@ -2,8 +2,9 @@
 //! type.
 //!
 //! ```
+//! # mod simpledynamo { pub use simpledynamo_actors::{entity, entity::{Cx, Handle, Look}}; }
 //! use serde::{Deserialize, Serialize};
-//! use simpledynamo_actors::{entity, entity::{Cx, Handle, Look}};
+//! use simpledynamo::{Cx, Handle, Look, entity};
 //!
 //! #[derive(Default, Serialize, Deserialize)]
 //! struct Counter(u64);
@@ -104,6 +105,9 @@ pub trait Entity: Default + Serialize + DeserializeOwned + 'static {
     const NAME: &'static str;
     /// The version of the state's encoding.
     const VERSION: u64;
+    /// Whether the state is a type of the runtime, which is stored without its field names.
+    #[doc(hidden)]
+    const HAS_FIXED_LAYOUT: bool = false;
 
     /// Returns the description that registers this type at a node.
     fn entity_type() -> EntityType;

@@ -237,6 +237,18 @@ pub(super) fn encode_state<T: Serialize + DeserializeOwned>(
     })
 }
 
+/// Encodes a type of the runtime in postcard alone, without the schema and the checks that a
+/// program's types need. Any edit of such a type needs a new version.
+pub(super) fn encode_fixed(value: &impl Serialize) -> Result<Vec<u8>, String> {
+    let mut bytes = postcard::to_stdvec(value).map_err(|why| why.to_string())?;
+    debug_assert!(!bytes.starts_with(MARKER));
+    if has_schema(&bytes) {
+        // The value ends with a program's bytes, which look like a schema.
+        bytes.push(0);
+    }
+    Ok(bytes)
+}
+
 /// Returns `None` if postcard fails, or if its bytes would be taken for another form.
 fn positional<T: Serialize + ?Sized>(value: &T) -> Option<Vec<u8>> {
     postcard::to_stdvec(value).ok().filter(|it| !it.starts_with(MARKER) && !has_schema(it))

@@ -9,7 +9,7 @@ pub use rows::Rows;
 pub(super) use run::TableRun;
 
 use super::encoding::{
-    DecodeError, check_decoding, decode_exactly, decode_without, encode_with_defaults,
+    DecodeError, check_decoding, decode_exactly, decode_without, encode_fixed, encode_with_defaults,
 };
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_data::{
@@ -54,6 +54,7 @@ pub struct Table<K, V> {
     name: &'static str,
     version: u64,
     from_older: fn(u64, &[u8]) -> Option<V>,
+    has_fixed_layout: bool,
     keys: PhantomData<fn(K) -> K>,
 }
 
@@ -67,7 +68,8 @@ pub type Loaded<T> = Result<T, Unloaded>;
 /// The error occurs in normal operation, so `unwrap` and `expect` do not compile:
 ///
 /// ```compile_fail,E0277
-/// fn first(lines: simpledynamo_actors::entity::Rows<u64, String>) -> Option<String> {
+/// # use simpledynamo_actors::entity::Rows;
+/// fn first(lines: Rows<u64, String>) -> Option<String> {
 ///     lines.get(&1).unwrap()
 /// }
 /// ```
@@ -83,7 +85,18 @@ impl<K, V> Table<K, V> {
     #[must_use]
     pub const fn new(name: &'static str) -> Table<K, V> {
         assert!(is_valid_name(name), "a table's name has 1 to 64 ASCII letters, digits, _, - or .");
-        Table { name, version: 1, from_older: |_, _| None, keys: PhantomData }
+        Table {
+            name,
+            version: 1,
+            from_older: |_, _| None,
+            has_fixed_layout: false,
+            keys: PhantomData,
+        }
+    }
+
+    /// Declares a table of the runtime, whose rows are stored without their field names.
+    pub(super) const fn with_fixed_layout(name: &'static str) -> Table<K, V> {
+        Table { has_fixed_layout: true, ..Table::new(name) }
     }
 
     /// Sets the version of new rows, which is 1 by default. `from_older` migrates an older row each
@@ -108,7 +121,11 @@ impl<K: TableKey, V: Serialize + DeserializeOwned> Table<K, V> {
     }
 
     fn encode(self, row: &V) -> Result<Value, String> {
-        let value = encode_with_defaults(row, check_decoding::<V>, decode_without::<V>);
+        let value = if self.has_fixed_layout {
+            encode_fixed(row)
+        } else {
+            encode_with_defaults(row, check_decoding::<V>, decode_without::<V>)
+        };
         let failure = |why| format!("a row of the table {} cannot be encoded: {why}", self.name);
         Ok(join_row(self.version, &value.map_err(failure)?))
     }

@@ -3,7 +3,7 @@
 use super::{
     RunState, RunStatus, StepKind,
     error::TEXT_CHARS_MAX,
-    journal::{Journal, StepRecord},
+    journal::{Journal, STEPS, StepRecord},
 };
 use crate::entity::encoding;
 use serde::{Deserialize, Serialize};
@@ -132,6 +132,13 @@ impl RunDescription {
             waiting_signals: journal.signals.into_iter().map(|(_, signal)| signal.name).collect(),
         }
     }
+}
+
+/// Formats a row of a journal as JSON, which its bytes alone do not allow. `None` for other rows.
+#[must_use]
+pub fn step_json(table: &str, row: &[u8]) -> Option<String> {
+    let (step, rest) = postcard::take_from_bytes(row).ok().filter(|_| table == STEPS.name())?;
+    serde_json::to_string(&StepDescription::new(&step)).ok().filter(|_| rest.len() <= 1)
 }
 
 impl StepDescription {

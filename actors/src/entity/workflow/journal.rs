@@ -6,8 +6,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use simpledynamo_protocol::time::WallMillis;
 
-/// The steps by their numbers, which count from 1 in the order of their starts.
-pub(super) const STEPS: Table<u64, StepRecord> = Table::new("steps");
+/// The steps by their numbers, which count from 1 in the order of their starts. Each write of
+/// a short run replicates them all, so they are stored without field names.
+pub(super) const STEPS: Table<u64, StepRecord> = Table::with_fixed_layout("steps");
 /// The signals that no step has taken yet, in the order of their arrival.
 pub(super) const SIGNALS: Table<u64, WaitingSignal> = Table::new("signals");
 

@@ -12,6 +12,8 @@ mod error;
 mod executor;
 mod handlers;
 mod journal;
+#[cfg(test)]
+mod layout_tests;
 mod matching;
 #[doc(hidden)]
 pub mod messages;
@@ -27,7 +29,7 @@ pub use context::WorkflowCx;
 #[doc(hidden)]
 pub use counts::{RunCount, RunCounts};
 #[doc(hidden)]
-pub use description::{DescribeRun, RunDescription, RunSummary, StepDescription};
+pub use description::{DescribeRun, RunDescription, RunSummary, StepDescription, step_json};
 pub use entity_calls::RunOutput;
 pub use error::{WorkflowError, WorkflowErrorKind};
 #[doc(hidden)]

@@ -153,6 +153,7 @@ macro_rules! run_messages {
         impl<W: Workflow> Entity for Run<W> {
             const NAME: &'static str = W::NAME;
             const VERSION: u64 = 1;
+            const HAS_FIXED_LAYOUT: bool = true;
 
             fn entity_type() -> EntityType {
                 let messages = vec![$(typed::<$message>(MessageType {

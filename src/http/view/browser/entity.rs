@@ -22,6 +22,7 @@ use futures::future::join_all;
 use serde::Deserialize;
 use simpledynamo_actors::{
     entity::payload::Payload,
+    entity::workflow::step_json,
     flow::{Span, span_id},
 };
 use simpledynamo_data::{frame::Frame, types::StoredEntity, value::database::Database};
@@ -118,7 +119,11 @@ async fn add_tables(
     for table in tables {
         let first = query.from.min(table.rows);
         let row = |(position, [key, _, value]): (usize, [Frame; 3])| {
-            let value = Payload::of_value(bytes(&value)?, PAYLOAD_BYTES_MAX);
+            let stored = bytes(&value)?;
+            let value = match step_json(&table.name, stored) {
+                Some(json) => Payload::formatted(&json, stored, PAYLOAD_BYTES_MAX),
+                None => Payload::of_value(stored, PAYLOAD_BYTES_MAX),
+            };
             Ok(RowReport { position, key: name(bytes(&key)?), value })
         };
         let rows = value::rows(commands, key, &table.name, first, rows_per_table).await?;
