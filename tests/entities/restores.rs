@@ -7,7 +7,10 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use simpledynamo::{Cx, Handle, Loaded, Look, Published, Ring, Table, Topic, entity};
 use simpledynamo_data::{
-    entity::{OutgoingMessage, pause::RESTORE_KEY},
+    entity::{
+        OutgoingMessage,
+        pause::{self, RESTORE_KEY},
+    },
     rdb,
     types::{KeyData, StoredEntity},
 };
@@ -295,8 +298,14 @@ fn check_killed_replacement(replication: &str) {
     target.nodes.shorten_deadline();
     assert!(target.nodes.run("restore all.rdb").unwrap_err().contains("add --replace"));
 
-    // The repetition is killed while it resumes the entities.
+    // The repetition is killed while it resumes the entities. Only a paused one needs a write,
+    // which its lock can hold up.
     runtime().block_on(target.rings[0].get::<Branch>("300").ask(Report)).unwrap();
+    let mut client = target.nodes.connect("1");
+    let mut content = dump(&mut client, "branch/300");
+    pause::pause(Rc::make_mut(content.collection().unwrap()));
+    let payload = rdb::dump(&mut content).unwrap();
+    assert_eq!(client.call(&[b"RESTORE", b"branch/300", b"0", &payload, b"REPLACE"]), [b"+OK"]);
     let stranger = target.lock("branch/300");
     target.nodes.spawn("restore", &mut target.nodes.command("restore all.rdb --replace"));
     until("the last key", || target.redis(&format!("GET {RESTORE_KEY}")).starts_with("resuming"));
