@@ -26,7 +26,7 @@ use tokio::{
 type Action = Box<dyn FnOnce(&mut Ring)>;
 
 /// The processes and links of a cluster, with the methods for fault injection. Actions scheduled
-/// with [`simpledynamo_actors::harness::Cluster::after`] receive it.
+/// with [`Cluster::after`](crate::harness::Cluster::after) receive it.
 pub struct Ring {
     pub(super) fleet: Fleet,
     pub(super) shared: Rc<ClientsState>,

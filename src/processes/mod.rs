@@ -1,9 +1,9 @@
-//! The harness backend for real processes: runs the scenarios of [`simpledynamo_actors::harness`]
+//! The harness backend for real processes: runs the scenarios of [`harness`](crate::harness)
 //! on a cluster of `dynamo` nodes with real time, sockets and disks.
 //!
 //! ```no_run
+//! use simpledynamo::harness::{Cluster, Failure, Faults, Mix, ms, play};
 //! use simpledynamo::processes::processes;
-//! use simpledynamo_actors::harness::{Cluster, Failure, Faults, Mix, ms, play};
 //!
 //! fn main() -> Result<(), Failure> {
 //!     play(processes(7), |t| {

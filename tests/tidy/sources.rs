@@ -16,6 +16,38 @@ fn every_file_has_a_module_comment() {
     assert_no_findings("every file needs a module comment", undocumented);
 }
 
+/// Returns the lines that rustdoc shows of a file's examples, if they name an inner package.
+fn inner_packages_in_examples(text: &str) -> Vec<&str> {
+    let comments = text.lines().map(str::trim_start);
+    let comments = comments.filter_map(|it| it.strip_prefix("///").or(it.strip_prefix("//!")));
+    let mut is_example = false;
+    let mut found = Vec::new();
+    for line in comments.map(str::trim) {
+        is_example ^= line.starts_with("```");
+        if is_example && !line.starts_with("# ") && line.contains("simpledynamo_") {
+            found.push(line);
+        }
+    }
+    found
+}
+
+#[test]
+fn only_the_visible_lines_of_an_example_count() {
+    let text = "//! simpledynamo_a\n  /// ```\n  /// # use simpledynamo_b;\n  /// use simpledynamo_c;\n\
+                /// ```\n/// simpledynamo_d\nuse simpledynamo_e;";
+    assert_eq!(inner_packages_in_examples(text), ["use simpledynamo_c;"]);
+}
+
+/// A user depends only on `simpledynamo`, whose documentation includes that of its re-exports.
+#[test]
+fn examples_show_only_the_public_package() {
+    let mut found = Vec::new();
+    for (file, text) in rust_files().iter().filter(|it| !it.0.starts_with("tests/")) {
+        found.extend(inner_packages_in_examples(text).iter().map(|line| format!("{file}: {line}")));
+    }
+    assert_no_findings("hide the line, or add `# use simpledynamo_actors as simpledynamo;`", found);
+}
+
 /// A path or a weak sync compiles for macOS, so `.ci/cross-check` cannot find these.
 #[test]
 fn only_the_platform_layer_depends_on_linux() {

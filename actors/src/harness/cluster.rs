@@ -6,7 +6,8 @@
 //! [`Failure`] types.
 //!
 //! ```
-//! use simpledynamo_actors::harness::{Cluster, Failure, Faults, Mix, ms, play, sim};
+//! # use simpledynamo_actors as simpledynamo;
+//! use simpledynamo::harness::{Cluster, Failure, Faults, Mix, ms, play, sim};
 //!
 //! /// Runs on either backend.
 //! fn node_dies_under_load(t: &mut impl Cluster) -> Result<(), Failure> {

@@ -5,8 +5,8 @@
 //! for byte, in every process.
 //!
 //! ```
-//! use simpledynamo_actors::harness::{Failure, Mix, ms, sim};
-//! use simpledynamo_protocol::message::{Accept, Accepted};
+//! # use simpledynamo_actors as simpledynamo;
+//! use simpledynamo::harness::{Failure, Mix, message::{Accept, Accepted}, ms, sim};
 //!
 //! fn main() -> Result<(), Failure> {
 //!     let mut t = sim(7).strict();

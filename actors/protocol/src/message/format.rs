@@ -3,7 +3,7 @@
 //! The numbers have distinct types, so neither can take the place of the other:
 //!
 //! ```compile_fail,E0308
-//! use simpledynamo_protocol::message::format::{DataFormat, DirectoryFormat};
+//! # use simpledynamo_protocol::message::format::{DataFormat, DirectoryFormat};
 //! let stored: DirectoryFormat = DataFormat::Ring.wire();
 //! ```
 

@@ -7,7 +7,8 @@
 //! explain it.
 //!
 //! ```
-//! let outcome = simpledynamo_actors::harness::swarm(3);
+//! # use simpledynamo_actors as simpledynamo;
+//! let outcome = simpledynamo::harness::swarm(3);
 //! assert!(outcome.verdict.is_ok(), "{outcome}");
 //! ```
 //!
