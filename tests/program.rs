@@ -238,6 +238,7 @@ fn help_hints_and_errors_name_the_program() {
         // `DYNAMO` is also a command of the Redis protocol.
         assert!(!line.contains("dynamo") || line.contains("redis-cli"), "{line}");
     }
+    assert_has(&site.run(2, "shop new other"), "unrecognized subcommand");
     assert_has(&site.run(0, "shop --version"), "shop (SimpleDynamo ");
     assert_has(&site.run(1, "shop get a"), "start them with `shop up`");
     assert_has(&site.run(0, "shop init --config other.toml"), "then: shop up --config");

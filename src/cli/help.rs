@@ -1,6 +1,6 @@
 //! The definition of the command line, with the program's own name in all help texts.
 
-use super::Arguments;
+use super::{Arguments, new};
 use crate::common::program_name;
 use clap::{Command, CommandFactory, builder::StyledStr};
 
@@ -9,7 +9,8 @@ const LIBRARY_VERSION: &str = concat!("(SimpleDynamo ", env!("CARGO_PKG_VERSION"
 
 pub(super) fn command() -> Command {
     match program_name::get() {
-        program_name::DEFAULT => Arguments::command(),
+        // A user's program operates its cluster, and has no use for a project generator.
+        program_name::DEFAULT => Arguments::command().subcommand(new::command()),
         name => renamed(Arguments::command()).name(name).version(LIBRARY_VERSION),
     }
 }

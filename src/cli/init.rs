@@ -201,7 +201,7 @@ fn create_certificates(cluster: &Cluster, dir: &Path) -> Result<(), Failure> {
 }
 
 /// Sets the permanent fields that the built-in cluster leaves at their old defaults.
-fn for_new_cluster(text: &str) -> String {
+pub(super) fn for_new_cluster(text: &str) -> String {
     text.replacen("\nplacement = \"sha1\"", "\nplacement = \"slots\"", 1).replacen(
         "\n# groups = ",
         "\ngroups = ",

@@ -29,6 +29,7 @@ mod links;
 mod logs;
 mod manual;
 mod missing_types;
+mod new;
 mod node;
 mod overwrite;
 mod owner;
@@ -351,7 +352,12 @@ fn run(program: Joining) -> Result<(), Failure> {
         .mut_arg("config", |option| option.default_value(leaked(defaults.config)))
         .mut_arg("data_dir", |option| option.default_value(leaked(defaults.data_dir)));
     // On a usage error, clap prints it and exits with 2.
-    let arguments = Arguments::from_arg_matches(&definition.get_matches());
+    let matches = definition.get_matches();
+    if let Some((new::NAME, matches)) = matches.subcommand() {
+        let arguments = new::NewArguments::from_arg_matches(matches);
+        return new::run(&arguments.unwrap_or_else(|error| error.exit()));
+    }
+    let arguments = Arguments::from_arg_matches(&matches);
     let arguments = arguments.unwrap_or_else(|error| error.exit());
     let Arguments { paths: PathArguments { config, data_dir }, command } = arguments;
     let paths = ClusterPaths { config, data_dir };
@@ -485,10 +491,9 @@ fn in_runtime<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Fa
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::CommandFactory;
 
     #[test]
     fn arguments_are_consistent() {
-        Arguments::command().debug_assert();
+        help::command().debug_assert();
     }
 }

@@ -71,7 +71,8 @@ use std::{
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The shipped `cluster.toml`: five nodes on one host.
-pub const BUILT_IN: &str = include_str!("../../cluster.toml");
+// A package has only the files of its folder, so this is a link to the repository's file.
+pub const BUILT_IN: &str = include_str!("cluster.toml");
 
 /// The environment variables that override the file, and the process's memory limit.
 #[derive(Clone, Debug, Default)]

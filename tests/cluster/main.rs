@@ -35,6 +35,7 @@ mod large_values;
 mod logs;
 mod memory;
 mod mistakes;
+mod new_project;
 mod open_files;
 mod phases;
 mod pipelines;
