@@ -120,7 +120,7 @@ struct WorkflowsGuide;
 #[doc = include_str!("../docs/services.md")]
 struct ServicesGuide;
 
-/// Compiles and runs the example of the README.
+/// Compiles and runs the examples of the README.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;

@@ -107,3 +107,9 @@ fn the_readme_is_short() {
     let lines = read("README.md").lines().count();
     assert!(lines < 180, "README.md has {lines} lines: move details to their pages");
 }
+
+#[test]
+fn the_tutorial_is_short() {
+    let words = read("docs/tutorial.md").split_whitespace().count();
+    assert!(words <= 1_500, "docs/tutorial.md has {words} words: move details to the guides");
+}
