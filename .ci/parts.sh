@@ -11,8 +11,9 @@ export PROPTEST_RNG_SEED=$seed
 # The parts that only `.ci/run --all` runs.
 # shellcheck disable=SC2034 # .ci/run reads it
 trials=(full controls doc msrv release install containers hosts differential backup follow flow alerts page failover
-    messenger features cross portable image bench fuzz semver actors swarm snapshots workloads damage
-    lifecycle kubernetes migration advice torture dist ring hostile libraries workers upgrade soak)
+    messenger features cross portable image bench fuzz semver actors tutorial package advisories swarm
+    snapshots workloads damage lifecycle kubernetes migration advice torture dist ring hostile libraries workers
+    upgrade soak)
 
 # The long tests that only `full` runs. They test tools and their output, and no safety rule.
 tool_tests=(cli:: entity_checks:: file_edits:: flow:: inspection:: key_browser:: simulate::)
@@ -82,6 +83,23 @@ need_component() {
     cargo "$1" --version >/dev/null 2>&1 || rustup component add "$2"
 }
 
+need_cargo_deny() {
+    local tools=$PWD/target/tools/deny
+    PATH=$PATH:$tools/bin
+    if ! command -v cargo-deny >/dev/null; then
+        if command -v micromamba >/dev/null; then
+            micromamba create --quiet --yes --prefix "$tools" --channel conda-forge cargo-deny
+        else
+            cargo install --quiet --locked --root "$tools" cargo-deny
+        fi
+    fi
+}
+
+# skip PART REASON: the summary shows the part as skipped, and the next run repeats it.
+skip() {
+    echo "skipped: $2" >"$logs/$1.skipped"
+}
+
 # Debian's packages for all other parts, in one go
 part_packages() {
     local missing=() as_root=()
@@ -90,6 +108,8 @@ part_packages() {
     command -v chromium >/dev/null || missing+=(chromium fonts-dejavu-core)
     command -v debootstrap >/dev/null || missing+=(debootstrap)
     command -v openssl >/dev/null || missing+=(openssl)
+    command -v curl >/dev/null || missing+=(curl)
+    command -v ip >/dev/null || missing+=(iproute2)
     command -v npm >/dev/null || missing+=(nodejs npm)
     [ -x /bin/kill ] || missing+=(procps)
     python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
@@ -132,16 +152,21 @@ part_workflow() {
 
 # licenses, bans and sources of the dependencies (deny.toml)
 part_deny() {
-    local tools=$PWD/target/tools/deny
-    PATH=$PATH:$tools/bin
-    if ! command -v cargo-deny >/dev/null; then
-        if command -v micromamba >/dev/null; then
-            micromamba create --quiet --yes --prefix "$tools" --channel conda-forge cargo-deny
-        else
-            cargo install --quiet --locked --root "$tools" cargo-deny
-        fi
-    fi
+    need_cargo_deny
     cargo-deny --log-level error check licenses bans sources
+}
+
+# with --all: the security advisories for the dependencies, unless their database is out of reach
+part_advisories() {
+    local output unreachable='error sending request|Could not resolve|Failed to connect'
+    need_cargo_deny
+    if output=$(cargo-deny fetch db 2>&1); then
+        cargo-deny --log-level error check --disable-fetch advisories
+    else
+        echo "$output"
+        [[ $output =~ $unreachable ]]
+        skip advisories "this host cannot reach the advisory database, so no advisory was checked"
+    fi
 }
 
 # clippy, without and with the rules that the negative controls remove
@@ -364,6 +389,16 @@ part_semver() {
 # with --all: a crate outside the repository, with entities of its own
 part_actors() {
     tests/external/actors/run
+}
+
+# with --all: the commands and edits of docs/tutorial.md, which build, test and deploy the project of `dynamo new`
+part_tutorial() {
+    tests/external/tutorial/run
+}
+
+# with --all: `cargo package`, and an installation from those packages
+part_package() {
+    tests/external/package/run
 }
 
 # with --all: the swarm on 1,800 further seeds, on 10 of them twice, and on 200 seeds of the slow profile

@@ -17,8 +17,12 @@ jobs:
   merge-checks:
     runs-on: ubuntu-latest
     timeout-minutes: 90
+    env:
+      # A newer Rust has new lints, which would fail a commit that has changed nothing.
+      RUSTUP_TOOLCHAIN: 1.95.0
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt --no-self-update
       - run: .ci/run
