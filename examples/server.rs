@@ -1,4 +1,5 @@
-//! A program with all subcommands of `dynamo`, whose nodes also run an entity type and a job.
+//! A program with all subcommands of `dynamo`, whose nodes also run an entity type, jobs and a
+//! workflow.
 //!
 //! ```console
 //! $ cargo run --example server up
@@ -9,9 +10,12 @@
 //! $ cargo run --example server call counter/b Log 0
 //! ```
 
+#[path = "server/shipment.rs"]
+mod shipment;
+
 use serde::{Deserialize, Serialize};
 use simpledynamo::{Answer, Cx, Failed, Handle, JobCx, Loaded, Look, Table, entity};
-use std::process::ExitCode;
+use std::{process::ExitCode, time::Duration};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -20,8 +24,10 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const TICKETS: Table<u64, bool> = Table::new("tickets");
 /// The number of latest tickets that stay in the table after their delivery.
 const TICKETS_KEPT: u64 = 5;
-/// The sender and the number of each report or receipt, in the order of their arrival.
+/// The sender and the number of each report, receipt or relay, in the order of their arrival.
 const LOG: Table<u64, (String, u64)> = Table::new("log");
+/// The time for which a timer or a job holds a relay.
+const LEG_TIME: Duration = Duration::from_millis(500);
 
 #[derive(Default, Serialize, Deserialize)]
 struct Counter(u64);
@@ -138,6 +144,41 @@ impl Handle<Receipt> for Counter {
     }
 }
 
+/// Goes back and forth between two counters, which log each leg, until one of them is above zero.
+#[derive(Serialize, Deserialize)]
+struct Relay {
+    partner: String,
+    leg: u64,
+    carrier: Carrier,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+enum Carrier {
+    Outbox,
+    /// The relay stays at its first counter.
+    Timer,
+    Job,
+}
+
+impl Handle<Relay> for Counter {
+    type Reply = ();
+    fn try_handle(&mut self, relay: Relay, cx: &mut Cx<Self>) -> Loaded<()> {
+        let Relay { partner, leg, carrier } = relay;
+        let log = cx.table(LOG);
+        log.put(log.len()?, (partner.clone(), leg));
+        if self.0 > 0 {
+            return Ok(());
+        }
+        let next = Relay { partner: cx.key.clone(), leg: leg + 1, carrier };
+        match carrier {
+            Carrier::Outbox => cx.send::<Counter, _>(&partner, next),
+            Carrier::Timer => cx.after(LEG_TIME, next),
+            Carrier::Job => cx.job("carry", (partner, next)),
+        }
+        Ok(())
+    }
+}
+
 /// Lists up to 500 rows of the log, from a position on.
 #[derive(Serialize, Deserialize)]
 struct Log(u64);
@@ -149,12 +190,18 @@ impl Look<Log> for Counter {
     }
 }
 
-entity!(Counter as "counter": Add, Issue, Delivered, Tickets, Count, Report, Receipt, Log);
+entity!(Counter as "counter": Add, Issue, Delivered, Tickets, Count, Report, Receipt, Relay, Log);
 
 async fn deliver((counter, number): (String, u64), cx: JobCx) -> Result<(), Failed> {
     cx.ring.get::<Counter>(&counter).ask(Delivered(number)).await
 }
 
+async fn carry((counter, relay): (String, Relay), cx: JobCx) -> Result<(), Failed> {
+    tokio::time::sleep(LEG_TIME).await;
+    cx.ring.get::<Counter>(&counter).once(cx.id).ask(relay).await
+}
+
 fn main() -> ExitCode {
-    simpledynamo::program().with::<Counter>().job("deliver", deliver).main()
+    let program = simpledynamo::program().with::<Counter>();
+    shipment::register(program.job("deliver", deliver).job("carry", carry)).main()
 }

@@ -13,7 +13,7 @@ from statistics import median
 from faults import stall
 from load import Load, connected, percentile
 from nodes import Cluster
-from trial import found, record, require
+from trial import SHORT_GRACE, found, record, require
 
 TURN_SECONDS = 4
 # These turns cover the retention of completed jobs, so that both clusters then hold as many.
@@ -55,7 +55,7 @@ async def new_cluster(aged: Load, arguments: argparse.Namespace) -> AsyncIterato
     folder = aged.cluster.folder / "new"
     folder.mkdir()
     with contextlib.closing(Cluster(aged.cluster.dynamo, folder, next(aged.cluster.free))) as cluster:
-        await found(cluster, arguments.replication)
+        await found(cluster, arguments.replication, SHORT_GRACE)
         async with connected(cluster, not arguments.no_entities) as load:
             await load.fill(with_tables=not arguments.no_entities)
             load.rate = aged.rate

@@ -21,6 +21,8 @@ INLINE_KEYS = 256
 STEPS = 4
 ROUND_PAUSE = 2
 RECEIVER = "receiver"
+# As in examples/server.rs.
+LOG_PAGE_ROWS = 500
 
 
 async def reply(cluster: Cluster, command: str) -> Any:
@@ -38,6 +40,16 @@ async def reply(cluster: Cluster, command: str) -> Any:
 
 async def call(cluster: Cluster, name: str, message: str) -> Any:
     return json.loads(await reply(cluster, f"DYNAMO CALL counter/{name} {message}"))
+
+
+async def log(cluster: Cluster, name: str) -> list[tuple[str, int]]:
+    """Ends at the first page that is not full, because a log may grow as fast as it is read."""
+    rows: list[tuple[str, int]] = []
+    while True:
+        page = await call(cluster, name, f"Log {len(rows)}")
+        rows += map(tuple, page)
+        if len(page) < LOG_PAGE_ROWS:
+            return rows
 
 
 class KeyedCounter:
@@ -59,6 +71,10 @@ class KeyedCounter:
         parts = [f"counter/{self.name}".encode(), f"key-{number}".encode()]
         packed = bytes([len(parts)]) + b"".join(bytes([len(part)]) + part for part in parts)
         return bool(await reply(self.cluster, f"EXISTS @entities/once/{hashlib.sha1(packed).hexdigest()}"))
+
+    async def has_spilled_keys(self) -> bool:
+        """Whether the first and the latest of the keys beyond the entity's own are still stored."""
+        return await self.is_spilled(INLINE_KEYS + 1) and await self.is_spilled(self.count)
 
     async def add(self, keys: int, may_spill: bool) -> None:
         """Uses new idempotency keys, and checks which of them are spilled."""
@@ -126,25 +142,19 @@ class Senders:
         for name in self.names:
             await self.until_logged(name, asks)
 
-    async def log(self, name: str) -> list[tuple[str, int]]:
-        rows: list[tuple[str, int]] = []
-        while page := await call(self.cluster, name, f"Log {len(rows)}"):
-            rows += map(tuple, page)
-        return rows
-
     async def finish(self) -> None:
         """Checks that each report and each answer has taken effect once, and in its sender's order."""
         self.is_stopping = True
         await self.task
         await self.until_answered()
-        received = await self.log(RECEIVER)
+        received = await log(self.cluster, RECEIVER)
         for name in self.names:
             positions = [position for position, (sender, _) in enumerate(received) if sender == name]
             numbers = [received[position][1] for position in positions]
             for number, expected in itertools.zip_longest(numbers, range(1, self.count + 1)):
                 require(number == expected, f"the receiver has got {number} in place of {expected} from {name}")
             answers = [(RECEIVER, position) for position in positions[1::2]]
-            for answer, expected in itertools.zip_longest(await self.log(name), answers):
+            for answer, expected in itertools.zip_longest(await log(self.cluster, name), answers):
                 require(answer == expected, f"{name} has got the answer {answer} in place of {expected}")
         require(not await reply(self.cluster, "HLEN @entities/dead-letters"), "dead letters have appeared")
         print(f"{len(received)} messages of {len(self.names)} senders have taken effect once and in order", flush=True)

@@ -1,10 +1,12 @@
-"""The resource usage of the nodes and the host, from Linux's /proc and from the data directories."""
+"""The resource usage of the nodes and the host, from Linux's /proc, the data directories and the metrics."""
 
+import asyncio
 import contextlib
 import os
+import re
 from pathlib import Path
 
-from nodes import Cluster
+from nodes import HOST, Cluster
 
 MEMORY = "memory, MiB"
 DISK = "disk, MiB"
@@ -34,6 +36,17 @@ def allocated_mib(directory: Path) -> float:
             with contextlib.suppress(FileNotFoundError):
                 blocks += Path(parent, name).stat().st_blocks
     return blocks / 2048
+
+
+async def holders(cluster: Cluster, node: int) -> dict[str, float]:
+    """The node's own figures that explain its memory."""
+    reader, writer = await asyncio.open_connection(HOST, cluster.ports[node]["http"])
+    writer.write(f"GET /metrics HTTP/1.0\r\nHost: {HOST}\r\n\r\n".encode())
+    metrics = (await reader.read()).decode()
+    writer.close()
+    parts = re.findall(r'^dynamo_memory_used_bytes{part="(\w+)"} (\S+)', metrics, re.MULTILINE)
+    counts = re.findall(r"^dynamo_(keys|rows) (\S+)", metrics, re.MULTILINE)
+    return {f"{part}, MiB": float(used) / 2**20 for part, used in parts} | {name: float(n) for name, n in counts}
 
 
 def usage(cluster: Cluster, node: int) -> dict[str, float]:

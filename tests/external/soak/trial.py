@@ -17,6 +17,8 @@ from nodes import PATIENCE, Cluster, ErrorReply
 
 ROOT = Path(__file__).resolve().parents[3]
 NODES = 5
+# The shortest grace beside the default deadline. With the default of an hour, no trial would collect a tombstone.
+SHORT_GRACE = 'tombstone_grace = "80s"'
 
 
 class Failure(Exception):
@@ -39,6 +41,7 @@ def options(description: str | None) -> argparse.ArgumentParser:
     parser.add_argument("--seed", type=int, default=1, help="chooses the nodes and their order, but not the requests")
     parser.add_argument("--replication", choices=["quorum", "chain"], default="quorum")
     parser.add_argument("--rate", type=positive, help="requests per second, instead of half the measured capacity")
+    parser.add_argument("--runs", type=positive, default=10, help="workflow runs per second; default: 10")
     parser.add_argument("--first-port", type=positive, default=21000, help="use the first 20 free ports from here")
     parser.add_argument("--keep", action="store_true", help="keep the samples, logs and data after a success too")
     return parser
@@ -70,13 +73,13 @@ async def until_in_sync(cluster: Cluster) -> None:
     await dynamo(cluster, "status", "--wait", f"{PATIENCE}s")
 
 
-async def found(cluster: Cluster, replication: str) -> None:
-    """Starts a cluster with the placement and the key groups of `dynamo init`. All else is the default."""
+async def found(cluster: Cluster, replication: str, *overrides: str) -> None:
+    """Starts a cluster with the placement and the key groups of `dynamo init`. Other settings have their defaults."""
     await dynamo(cluster, "init")
     lines = (cluster.folder / "cluster.toml").read_text().splitlines()
     settings = [line for line in lines if line.startswith(("placement =", "groups ="))]
     require(len(settings) == 2, "`dynamo init` wrote no placement or no key groups")
-    await cluster.found("\n".join([f'replication = "{replication}"', *settings]), [""] * NODES)
+    await cluster.found("\n".join([f'replication = "{replication}"', *settings, *overrides]), [""] * NODES)
     await until_in_sync(cluster)
 
 
