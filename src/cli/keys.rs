@@ -8,9 +8,13 @@ use super::{
     client::{CONNECT_TIMEOUT, Client, Reply, WRONG_PASSWORD},
     out,
 };
-use crate::{common::printable::quoted, config::Cluster};
+use crate::{
+    common::{printable::quoted, program_name::in_hints},
+    config::Cluster,
+};
 use clap::Args;
-use simpledynamo_data::common::error_code::ErrorCode;
+use serde::de::IgnoredAny;
+use simpledynamo_data::common::{error_code::ErrorCode, failure::FailureText};
 use simpledynamo_data::value::database::Database;
 use std::{
     io::{self, IsTerminal, Write},
@@ -104,13 +108,28 @@ pub(super) async fn del(cluster: &Cluster, arguments: &DelArguments) -> Result<(
 
 pub(super) async fn call(cluster: &Cluster, arguments: &CallArguments) -> Result<(), Failure> {
     let CallArguments { key, message, fields, id } = arguments;
+    if let Some(Err(why)) = fields.as_deref().filter(|it| !it.is_empty()).map(json) {
+        return Err(Failure::new(format!("the message cannot be decoded: {why}")));
+    }
     let mut command = vec![b"DYNAMO".as_slice(), b"CALL", key.as_bytes(), message.as_bytes()];
     command.extend(fields.as_ref().map(String::as_bytes));
     command.extend(id.iter().flat_map(|id| [b"ID", id.as_bytes()]));
     match send(cluster, InDatabase { db: Database::ZERO }, &command, false).await? {
         Reply::Bulk(Some(reply)) => Ok(out::line(String::from_utf8_lossy(&reply))?),
+        Reply::Error(text) if FailureText::read(&text) == FailureText::UnknownType => {
+            let hint = in_hints("`dynamo entities` lists the types and their messages");
+            Err(Failure::new(format!("{text}\n{hint}")))
+        }
         other => unexpected(&other),
     }
+}
+
+/// Checks that an argument is JSON.
+pub(super) fn json(text: &str) -> Result<String, String> {
+    let advice = "a string needs its own quotes, as in '\"text\"'";
+    serde_json::from_str::<IgnoredAny>(text)
+        .map_err(|why| format!("it is no JSON ({why}); {advice}"))?;
+    Ok(text.to_owned())
 }
 
 pub(super) fn unexpected<T>(reply: &Reply) -> Result<T, Failure> {

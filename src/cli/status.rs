@@ -217,6 +217,9 @@ async fn once(cluster: &Cluster, paths: &ClusterPaths, json: bool) -> Result<(),
         if polled.iter().any(PolledNode::rejects_password) {
             return Err(Failure::new(WRONG_PASSWORD));
         }
+        if paths.is_built_in() && !paths.data_dir.exists() {
+            out::hint("this directory has no cluster.toml and no data; is the cluster in another?");
+        }
         let start = paths.command("up");
         return Err(Failure::new(format!("no node answers; start them with: {start}")));
     }

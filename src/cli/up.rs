@@ -312,7 +312,8 @@ impl Supervisor<'_> {
             }
             if let Some(status) = launched.child.try_wait()? {
                 self.exited.insert(id);
-                report_exit(self.paths, id, launched.child.id(), &describe_exit(status));
+                let how = (!status.success()).then(|| describe_exit(status));
+                report_exit(self.paths, id, launched.child.id(), how.as_deref());
             }
         }
         Ok(())
@@ -331,7 +332,7 @@ impl Supervisor<'_> {
                 self.restarted.insert(*id, pid);
                 out::note(format!("node {id} is back (pid {pid})"));
             } else if let Some(pid) = before {
-                report_exit(self.paths, *id, pid, "has exited");
+                report_exit(self.paths, *id, pid, Some("has exited"));
             }
         }
     }
@@ -402,7 +403,8 @@ fn note_unoptimized_build() {
     ));
 }
 
-fn report_exit(paths: &ClusterPaths, id: NodeId, pid: impl Display, how: &str) {
+/// `how` is `None` after a requested stop, which may be part of a restart and needs no advice.
+fn report_exit(paths: &ClusterPaths, id: NodeId, pid: impl Display, how: Option<&str>) {
     if stored_map(paths).is_some_and(|ring| ring.map().removed.contains(&id)) {
         let dir = paths.node_dir(id);
         return out::note(format!(
@@ -410,6 +412,7 @@ fn report_exit(paths: &ClusterPaths, id: NodeId, pid: impl Display, how: &str) {
             dir.display()
         ));
     }
+    let Some(how) = how else { return out::note(format!("node {id} (pid {pid}) has stopped")) };
     let start = paths.command(&format!("start {id}"));
     out::note(format!("{YELLOW}node {id}{PLAIN} (pid {pid}) {how}; bring it back with: {start}"));
 }

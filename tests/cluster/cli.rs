@@ -334,6 +334,8 @@ fn nodes_are_killed_paused_resumed_and_started() {
         sandbox.log("up").contains(") has exited; bring it back with: ")
     });
     sandbox.succeed(&["start", "5558"]);
+    sandbox.succeed(&["stop", "5562"]);
+    until("the note of a requested stop", || sandbox.log("up").contains(") has stopped\n"));
 
     // `up` must also stop the restarted node, which is not its child, and a paused node.
     sandbox.succeed(&["pause", "5560"]);

@@ -119,7 +119,7 @@ fn a_run_is_started_drawn_signalled_awaited_and_cancelled() {
     for _ in 0..2 {
         expect(&cluster, "signal sum/early go 2 --id once", 0, &["sum/early has not started"]);
     }
-    expect(&cluster, "show sum/early", 0, &["waiting signals: go\n"]);
+    expect(&cluster, "show sum/early", 0, &["signals that wait for a step: go\n"]);
     assert_eq!(cluster.run("workflows start sum/early 1 --wait").unwrap(), "4\n");
 
     for (key, verb) in [("b", "cancel"), ("c", "terminate")] {

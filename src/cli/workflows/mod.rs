@@ -8,6 +8,7 @@ use super::{
     ClusterPaths, Failure,
     entity_faults::shown,
     entity_report::print_json,
+    keys::json,
     out::{self, BOLD, PLAIN},
     view_client::ViewClient,
 };
@@ -16,7 +17,6 @@ use crate::{
     http::Backlogs,
 };
 use clap::{Args, Subcommand};
-use serde::de::IgnoredAny;
 use simpledynamo_actors::entity::workflow::RunStatus;
 use std::{fmt, str::FromStr, time::Duration};
 
@@ -123,13 +123,6 @@ impl fmt::Display for RunKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&shown(&self.whole))
     }
-}
-
-fn json(text: &str) -> Result<String, String> {
-    let advice = "a string needs its own quotes, as in '\"text\"'";
-    serde_json::from_str::<IgnoredAny>(text)
-        .map_err(|why| format!("it is no JSON ({why}); {advice}"))?;
-    Ok(text.to_owned())
 }
 
 /// The name that the status has in JSON.

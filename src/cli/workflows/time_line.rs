@@ -62,7 +62,7 @@ fn facts(key: &RunKey, run: &RunDescription) -> Vec<String> {
         ("input", &run.input),
         ("output", &run.output),
         (error, &run.error),
-        ("waiting signals", &signals),
+        ("signals that wait for a step", &signals),
     ];
     let parts = parts
         .into_iter()

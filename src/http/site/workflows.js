@@ -75,7 +75,7 @@ function runPage(run, key) {
     ["Input", run.input && data(run.input)],
     ["Output", run.output && data(run.output)],
     [run.status === "stuck" ? "Cause" : "Error", run.error && reason(run.error)],
-    ["Waiting signals", text(run.waiting_signals.join(", "))],
+    ["Signals that wait for a step", text(run.waiting_signals.join(", "))],
     ["Steps", number(run.step_count)],
   ];
   return [
