@@ -39,7 +39,7 @@ struct Paid;
 impl Handle<Pay> for Order {
     type Reply = u64;
     fn handle(&mut self, Pay(amount): Pay, cx: &mut Cx<Self>) -> u64 {
-        self.0 += amount;
+        self.0 = self.0.checked_add(amount).expect("the total is too large");
         cx.job("mail", self.0);
         self.0
     }
@@ -253,6 +253,13 @@ fn subcommands_run_nodes_with_types_and_jobs() {
     until("the first call", || call.output().unwrap().status.success());
     assert_eq!(site.run(0, "shop call order/a Pay 7"), "7\n");
     site.wait_for("mail-7", "paid 7");
+
+    assert_has(&site.run(1, "shop call order/a Pay seven"), "it is no JSON");
+    assert_has(&site.run(1, "shop call orders/a Pay 7"), "`shop entities` lists the types");
+    assert_has(&site.run(1, &format!("shop call order/a Pay {}", u64::MAX)), "is too large");
+    until("the panic in a log", || {
+        IDS.iter().any(|id| site.read(&format!("data/{id}/log")).contains("the total is too large"))
+    });
 
     site.0.signal("5558", Signal::SIGHUP);
     site.wait_for("data/5558/log", "cluster.toml was reloaded");

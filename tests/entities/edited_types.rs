@@ -99,6 +99,36 @@ fn status_names_the_field_that_a_program_lacks() {
 }
 
 #[derive(Default, Serialize, Deserialize)]
+struct WithoutDefault {
+    visits: u64,
+    coins: u64,
+}
+
+impl Handle<Visit> for WithoutDefault {
+    type Reply = ();
+    fn handle(&mut self, _: Visit, _: &mut Cx<Self>) {}
+}
+
+entity!(WithoutDefault as "user": Visit);
+
+#[test]
+fn status_reports_a_state_that_needs_a_default() {
+    let cluster = LocalNodes::configure(&[1], "replicas = 1");
+    let runtime = runtime();
+    let old = open(&cluster).with::<Old>().join(1).unwrap();
+    assert_eq!(runtime.block_on(old.get::<Old>("a").ask(Visit)), Ok(1));
+    drop(old);
+
+    let node = open(&cluster).with::<WithoutDefault>().join(1).unwrap();
+    assert!(cluster.run("call user/b Visit 5").unwrap_err().contains("cannot be decoded"));
+    let line = "1: could not handle user/Visit: its program lacks a default or a migration";
+    assert!(!cluster.run("status").unwrap().contains(line), "a caller's mistake is reported");
+    let why = runtime.block_on(node.get::<WithoutDefault>("a").ask(Visit)).unwrap_err().to_string();
+    assert!(why.contains("`coins` is not stored, so it needs #[serde(default)]"), "{why}");
+    cluster.until("status", |text| text.contains(line));
+}
+
+#[derive(Default, Serialize, Deserialize)]
 struct Shop;
 
 impl Handle<Visit> for Shop {

@@ -11,12 +11,13 @@ use super::{
     supervision::supervise,
     table::TableRun,
 };
+use crate::common::log_limit::LogLimiter;
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_data::entity::{
     BodyForm, Handled, Handler, HandlerRefusal, Handling, HandlingError, MessageType, RefusalCause,
     Waiter,
 };
-use std::{cell::RefCell, marker::PhantomData, rc::Rc};
+use std::{cell::RefCell, marker::PhantomData, rc::Rc, sync::LazyLock};
 
 /// An entity type paired with a message type. The `entity!` macro calls its methods through
 /// references, so that the first trait whose bounds hold is selected (autoref specialization).
@@ -113,13 +114,23 @@ fn invoke(
     handler: Handler,
 ) -> Result<Handled, HandlingError> {
     if handling.waiter != Waiter::Unlimited {
-        return supervise(type_name, handling, handler);
+        return supervise(type_name, handling, handler).inspect_err(log_fault);
     }
     let result = handler(handling);
     if let Some(observer) = OBSERVER.with_borrow(Clone::clone) {
         observer(type_name, handling, &result);
     }
     result
+}
+
+/// The caller gets the same text, but a web route seldom shows it to the operator.
+fn log_fault(error: &HandlingError) {
+    static LOG: LazyLock<LogLimiter> = LazyLock::new(|| LogLimiter::of(8));
+    if let HandlingError::Refused(refusal) = error
+        && refusal.is_fault_of_program()
+    {
+        LOG.warn(|| format!("a handler has failed: {:.1000}", refusal.text));
+    }
 }
 
 fn refused<E: Entity>(handling: &Handling<'_>, why: impl std::fmt::Display) -> HandlingError {

@@ -7,7 +7,10 @@ use super::{
     tables::{LoadedRows, RowQuery, TableChanges},
 };
 use crate::{
-    common::{args::Failure, failure},
+    common::{
+        args::Failure,
+        failure::{self, FailureText},
+    },
     value::{Datum, WallMillis},
 };
 use bytes::Bytes;
@@ -181,6 +184,21 @@ impl HandlerRefusal {
             | RefusalCause::Undecodable => failure::handler_failure(key, &why.to_string()),
         };
         HandlerRefusal { text: text.into(), cause }
+    }
+
+    /// Whether the program cannot decode the entity's state or one of its rows.
+    pub(crate) fn is_of_stored_value(&self) -> bool {
+        let is_stored =
+            |why: &str| ["its state of ", "a row of "].iter().any(|it| why.starts_with(it));
+        self.cause == RefusalCause::Undecodable
+            && matches!(FailureText::read(&self.text), FailureText::HandlerFailure(why) if is_stored(why))
+    }
+
+    /// Whether the program is at fault, and neither its caller nor an unfinished deploy.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_fault_of_program(&self) -> bool {
+        self.cause == RefusalCause::Failure || self.is_of_stored_value()
     }
 }
 

@@ -207,7 +207,7 @@ fn struct_error(why: DecodeError, stored: &Shape<'_>, fields: &[&str]) -> Decode
         // The dropped field may be the missing one under a new name.
         (Fault::MissingField(_), Some(dropped)) => DecodeError::unknown("field", dropped.name),
         (Fault::MissingField(name), None) => DecodeError::new(format!(
-            "the field `{name}` is not stored, and has no #[serde(default)]"
+            "the field `{name}` is not stored, so it needs #[serde(default)]"
         )),
         _ => why,
     };

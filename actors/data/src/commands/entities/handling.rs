@@ -147,6 +147,8 @@ pub(super) fn handle(
         Err(HandlingError::Refused(refusal)) => {
             if refusal.cause == RefusalCause::UnknownName {
                 message.figures.note_unreadable(handling.now, unknown_name(&refusal));
+            } else if refusal.is_of_stored_value() {
+                message.figures.note_unreadable(handling.now, LACKED_MIGRATION.to_owned());
             }
             return Ok(Err(refusal));
         }
@@ -180,6 +182,9 @@ pub(super) fn handle(
     }
     Ok(Ok((Some(next), reply)))
 }
+
+/// Only the log has the decoder's error, which can quote the value.
+const LACKED_MIGRATION: &str = "a default or a migration for a stored value; see its log";
 
 /// The part of a type that a refusal names as lacking. `/status` needs no permission to read keys,
 /// so the entity's name and all that follows the first quoted name are left out.
