@@ -368,10 +368,14 @@ impl Execution {
         self.spent
     }
 
-    /// The renewals that the data in use allows. Reading or writing the same data again adds none.
-    fn earned_renewals(&self) -> usize {
+    /// The bytes of the keys and elements in use. Reading or writing the same data again adds none.
+    pub(crate) fn data_in_use(&self) -> usize {
         let pages = self.pages.as_ref().map_or(0, |source| source.distinct_bytes());
-        (self.loads * KEY_BYTES + self.key_memory + pages) / RENEWAL_BYTES
+        self.loads * KEY_BYTES + self.key_memory + pages
+    }
+
+    fn earned_renewals(&self) -> usize {
+        self.data_in_use() / RENEWAL_BYTES
     }
 
     /// Whether the scripts have earned a larger budget. Work that rests on a guess earns none.

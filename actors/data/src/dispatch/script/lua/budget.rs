@@ -38,6 +38,10 @@ const STACK_BYTES: usize = 1024 * 1024;
 
 /// The most Lua memory that one converted byte can need, as for nested empty tables.
 const EXPANSION_MAX: usize = 256;
+/// The memory limit of a script on a dedicated thread, before it has used any data.
+pub(super) const MEMORY_BYTES_MIN: usize = 64 * 1024 * 1024;
+/// The memory that a byte of data adds to that limit. Short elements grow most as Lua values.
+const MEMORY_PER_DATA_BYTE: usize = 16;
 
 /// Why a script must end. `pcall` does not catch it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,6 +68,8 @@ pub(super) struct Budget {
     unpolled: Cell<u64>,
     /// Bytes that the script may allocate.
     memory: Cell<usize>,
+    /// The most to which its data can raise `memory`.
+    memory_max: Cell<usize>,
     /// The memory limit of the whole interpreter, in bytes.
     ceiling: Cell<usize>,
     /// Wall time and CPU time at the start.
@@ -100,6 +106,7 @@ impl Budget {
             withheld: 0.into(),
             unpolled: 0.into(),
             memory: 0.into(),
+            memory_max: 0.into(),
             ceiling: 0.into(),
             started: (now, Duration::ZERO).into(),
             deadline: now.into(),
@@ -109,12 +116,33 @@ impl Budget {
         }
     }
 
-    pub(super) fn reset(&self, steps: u64, memory: usize, ceiling: usize) {
+    /// Starts the budget of a script, and sets the interpreter's memory limit.
+    pub(super) fn reset(&self, lua: &Lua, steps: u64, memory_max: usize) -> mlua::Result<()> {
         self.grant(steps);
-        self.memory.set(memory);
-        self.ceiling.set(ceiling);
+        self.memory.set(memory_max.min(MEMORY_BYTES_MIN));
+        self.memory_max.set(memory_max);
+        self.ceiling.set(lua.used_memory() + self.memory.get());
         self.stack.set(stack_pointer());
         self.halt.set(None);
+        lua.set_memory_limit(self.ceiling.get()).map(drop)
+    }
+
+    /// Raises the memory limit in proportion to the script's data, so that a script can hold what
+    /// it reads, while one that fills memory by itself ends early.
+    pub(super) fn allow_for(&self, lua: &Lua, data: impl FnOnce() -> usize) -> mlua::Result<()> {
+        let (memory, memory_max) = (self.memory.get(), self.memory_max.get());
+        if memory == memory_max {
+            return Ok(());
+        }
+        let earned = data().saturating_mul(MEMORY_PER_DATA_BYTE).saturating_add(MEMORY_BYTES_MIN);
+        self.memory.set(earned.clamp(memory, memory_max));
+        self.ceiling.set(self.ceiling.get() + (self.memory.get() - memory));
+        lua.set_memory_limit(self.ceiling.get()).map(drop)
+    }
+
+    /// The current memory limit, in bytes.
+    pub(super) fn memory(&self) -> usize {
+        self.memory.get()
     }
 
     pub(super) fn obey(&self, interrupt: Option<Arc<ScriptInterrupt>>) {

@@ -21,7 +21,7 @@ use crate::{
     frame::Frame,
 };
 use bytes::Bytes;
-use mlua::{MultiValue, Value};
+use mlua::{Lua, MultiValue, Value};
 
 /// The base cost of a command in steps. Its arguments and its reply are charged separately.
 const COMMAND_STEPS: u64 = 100;
@@ -61,7 +61,7 @@ impl<'a> Commands<'a> {
 
     /// Executes a command and returns its reply, which may be an error. Fails if the script must
     /// end.
-    pub(super) fn call(&mut self, input: MultiValue) -> mlua::Result<Frame> {
+    pub(super) fn call(&mut self, lua: &Lua, input: MultiValue) -> mlua::Result<Frame> {
         self.budget.spend(COMMAND_STEPS)?;
         let checked =
             arguments(&input, self.budget)?.and_then(|args| Ok((self.check(&args)?, args)));
@@ -91,7 +91,10 @@ impl<'a> Commands<'a> {
         // A command's own work is not counted in steps, so check the CPU time after each one.
         let in_time = self.budget.poll();
         match done {
-            Ok(reply) => self.within_limits(in_time, reply),
+            Ok(reply) => {
+                self.budget.allow_for(lua, || self.exec.data_in_use().max(reply.size()))?;
+                self.within_limits(in_time, reply)
+            }
             Err(Stop::Error(text)) if self.exec.check_aborted().is_ok() => {
                 self.within_limits(in_time, Frame::Error(text))
             }

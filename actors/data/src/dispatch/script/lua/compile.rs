@@ -75,7 +75,7 @@ mod tests {
         let stub = "local before = gcinfo() for i = 1, 2e4 do local t = {i, i, i, i} end
             return nil, select(2, ...) .. ':' .. tostring(gcinfo() - before > 1000)";
         let load = lua.load(stub).into_function().unwrap();
-        budget.reset(u32::MAX.into(), 0, 0);
+        budget.reset(&lua, u32::MAX.into(), usize::MAX).unwrap();
         let compiler = Compiler { load, globals: lua.globals() };
         let report = compiler.compile(&lua, &budget, b"", b"=name\0tail").unwrap().unwrap_err();
         assert_eq!(report, "=name:true");

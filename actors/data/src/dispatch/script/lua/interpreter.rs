@@ -37,9 +37,6 @@ use std::{
 
 /// The Redis version that scripts see.
 const VERSION: (&str, i64) = ("7.2.0", 0x0007_0200);
-/// The lowest memory limit of a script on a dedicated thread. The limit for the elements of large
-/// collections raises it, so that a script can hold the reply of a command.
-const MEMORY_BYTES_MIN: usize = 64 * 1024 * 1024;
 /// The memory limit of a script on a shared thread. It bounds the length of strings, and thereby
 /// the time that one Lua instruction can take.
 const INLINE_MEMORY_BYTES: usize = 4 * 1024 * 1024;
@@ -198,19 +195,17 @@ impl Interpreter {
         work: impl FnOnce(&mut Interpreter, &mut Execution) -> mlua::Result<Result<T, Stop>>,
     ) -> Result<T, Stop> {
         let is_throttled = self.throttle.is_active(Instant::now());
-        let (steps, memory) = if exec.is_offloaded() {
-            (exec.steps(), exec.element_memory_max().unwrap_or(0).max(MEMORY_BYTES_MIN))
+        let (steps, memory_max) = if exec.is_offloaded() {
+            (exec.steps(), exec.element_memory_max().unwrap_or(0).max(budget::MEMORY_BYTES_MIN))
         } else if is_throttled {
             (exec.steps().min(THROTTLED.0), THROTTLED.1)
         } else {
             (exec.steps(), INLINE_MEMORY_BYTES)
         };
-        let ceiling = self.lua.used_memory() + memory;
-        self.budget.reset(steps, memory, ceiling);
+        let limit = self.budget.reset(&self.lua, steps, memory_max);
         self.budget.limit_steps(exec.counted_steps);
         self.budget.obey(exec.interrupt.clone());
-        let limit = self.lua.set_memory_limit(ceiling);
-        let result = limit.and_then(|_| work(self, exec));
+        let result = limit.and_then(|()| work(self, exec));
         let result = self.lua.set_memory_limit(0).and(result);
         let cost = self.budget.cost();
         exec.spend(cost);
@@ -234,7 +229,7 @@ impl Interpreter {
         let (what, bytes) = match halt {
             Halt::Work | Halt::Command => return Err(Stop::Standalone),
             _ if !exec.is_offloaded() => return Err(Stop::Standalone),
-            Halt::Memory => ("memory", memory),
+            Halt::Memory => ("memory", self.budget.memory()),
             Halt::KeyMemory => ("memory for its keys", KEY_MEMORY_MAX),
             Halt::Output => ("memory for its writes and its reply", OUTPUT_BYTES_MAX),
         };
@@ -297,15 +292,16 @@ impl Interpreter {
         };
         self.lua.scope(|scope| {
             let bytes = keys.iter().chain(values).map(|text| text.len() + 1).sum();
+            self.budget.allow_for(&self.lua, || bytes)?;
             self.budget.convert(&self.lua, bytes, || {
                 let call = scope.create_function(|lua, input| {
-                    match commands.borrow_mut().call(input)? {
+                    match commands.borrow_mut().call(lua, input)? {
                         Frame::Error(text) => Err(errors::error_reply(text)),
                         reply => to_lua(lua, &reply),
                     }
                 })?;
                 let pcall = scope.create_function(|lua, input| {
-                    to_lua(lua, &commands.borrow_mut().call(input)?)
+                    to_lua(lua, &commands.borrow_mut().call(lua, input)?)
                 })?;
                 self.redis.raw_set("call", call)?;
                 self.redis.raw_set("pcall", pcall)?;

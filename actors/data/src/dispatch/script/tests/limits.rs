@@ -110,7 +110,7 @@ fn a_script_that_needs_too_much_memory_has_no_effect() {
 }
 
 #[test]
-fn lua_values_have_the_memory_limit_of_a_command() {
+fn data_raises_the_memory_limit_up_to_that_of_a_command() {
     #[derive(Debug)]
     struct Limited(MemoryBudget);
 
@@ -124,21 +124,28 @@ fn lua_values_have_the_memory_limit_of_a_command() {
         }
     }
 
-    let fill = |limit_mib: usize, megabytes: usize| {
+    let fill = |limit_mib: usize, data: &str, argument: &str, megabytes: usize| {
         let source = Rc::new(Limited(MemoryBudget::new(limit_mib << 20)));
         let mut exec = execution().with_steps(STEPS_OFFLOADED).with_pages(source);
-        let script = "local s, t = ('x'):rep(1e6), {} for i = 1, ARGV[1] do t[i] = s .. i end
-            return #t";
-        eval_in(&mut exec, script, &[&format!("={megabytes}")])
+        let script = format!(
+            "local s, t = ('x'):rep(1e6), {{}} {data}
+            for i = 1, {megabytes} do t[i] = s .. i end return #t"
+        );
+        eval_in(&mut exec, &script, &[&format!("={argument}")])
     };
     let refusal = |mib| {
         Err(format!("ERR the script needs more than {mib} MiB of memory, so it had no effect")
             .into())
     };
-    assert_eq!(fill(96, 70).as_deref(), Ok(":70"));
-    assert_eq!(fill(96, 110), refusal(96));
-    assert_eq!(fill(32, 50).as_deref(), Ok(":50"));
-    assert_eq!(fill(32, 70), refusal(64));
+    let two_keys = "redis.call('set', 'k', s) redis.call('set', 'l', s)";
+    let one_key = "redis.call('set', 'k', s) for _ = 1, 5 do redis.call('get', 'k') end";
+    assert_eq!(fill(512, "", "", 70), refusal(64));
+    assert_eq!(fill(512, two_keys, "", 85).as_deref(), Ok(":85"));
+    assert_eq!(fill(512, one_key, "", 85), refusal(79));
+    assert_eq!(fill(512, "", &"x".repeat(2_000_000), 85).as_deref(), Ok(":85"));
+    assert_eq!(fill(72, two_keys, "", 85), refusal(72));
+    assert_eq!(fill(32, "", "", 50).as_deref(), Ok(":50"));
+    assert_eq!(fill(32, two_keys, "", 70), refusal(64));
 }
 
 #[test]
