@@ -37,7 +37,8 @@ fn await_switch(subscriber: &mut RespConnection, from: u16, to: u16) {
     let event = format!("mymaster 127.0.0.1 {from} 127.0.0.1 {to}");
     until(&event, || {
         let message = subscriber.reply();
-        assert!(message.contains(&"+switch-master".to_owned()), "{message:?}");
+        let is_event = |it: &String| ["+sdown", "+switch-master"].contains(&it.as_str());
+        assert!(message.iter().any(is_event), "{message:?}");
         message.last() == Some(&event)
     });
 }
@@ -46,9 +47,10 @@ fn await_switch(subscriber: &mut RespConnection, from: u16, to: u16) {
 fn subscribers_learn_when_a_node_dies_and_keep_their_master_when_it_returns() {
     let (mut nodes, ports, hosts) = start();
     let [first, _, third] = IDS.map(|id| nodes.client_port(id));
-    let [mut early, mut late, mut bystander] =
-        [hosts[2], hosts[2], hosts[0]].map(|host| connect_from(host, ports[0]));
+    let [mut early, mut late, mut node_redis, mut bystander] =
+        [hosts[2], hosts[2], hosts[2], hosts[0]].map(|host| connect_from(host, ports[0]));
     early.ok("SUBSCRIBE +switch-master");
+    node_redis.ok("PSUBSCRIBE [-+]sdown");
     until("an answer", || late.inline(ASK).get(1) == Some(&third.to_string()));
     bystander.ok("PSUBSCRIBE *");
     assert_eq!(ask(first, "PUBLISH news text"), [":0"]);
@@ -60,6 +62,8 @@ fn subscribers_learn_when_a_node_dies_and_keep_their_master_when_it_returns() {
     });
     await_switch(&mut early, third, next);
     await_switch(&mut bystander, third, first);
+    let down = format!("master mymaster 127.0.0.1 {third}");
+    until(&down, || node_redis.reply().last() == Some(&down));
     late.ok("SUBSCRIBE +switch-master");
     await_switch(&mut late, third, next);
 

@@ -1,4 +1,4 @@
-//! The master that the Sentinel port names to a client host, and the event `+switch-master`.
+//! The master that the Sentinel port names to a client host, and the events of its change.
 //!
 //! Rendezvous hashing gives each host a few candidates, of which the senior live one is its master.
 //! Nodes that see the same peers thus agree without an election, and a return moves no host. Every
@@ -222,6 +222,9 @@ impl Topology {
         if let Some(old) = changed.or_else(|| Some(self.client_address(lost?, session))) {
             self.note_master_named(session, &master);
             let name = &self.settings.name;
+            // node-redis notices a paused master only by this event.
+            let down = format!("master {name} {} {}", old.host, old.port);
+            session.inbox.publish(b"+sdown", down.as_bytes());
             let event = format!("{name} {} {} {} {}", old.host, old.port, new.host, new.port);
             session.inbox.publish(b"+switch-master", event.as_bytes());
         }
