@@ -378,13 +378,14 @@ fn deliveries_without_their_rules() {
     assert!(undetected.is_empty(), "{undetected:#?}");
 }
 
-const LINK_SCENES: [(Rule, Scene, &str); 4] = {
+const LINK_SCENES: [(Rule, Scene, &str); 5] = {
     use link_scenes::*;
     [
         (Rule::EndedRoundsWithdrawn, small_values_fill_the_links_to_a_region, "is late"),
         (Rule::SilentLinksRedial, a_proxy_keeps_dead_connections, "is late"),
         (Rule::QueueDelaysCount, a_burst_fills_one_link_of_the_chains, "has lost a member"),
         (Rule::QueueDelaysReported, a_burst_fills_one_link_of_the_chains, "has lost a member"),
+        (Rule::SurveyWaitLimited, a_tail_stops_after_stalls, "is late"),
     ]
 };
 

@@ -267,6 +267,8 @@ rules! {
     QueueDelaysCount,
     /// With chains, nodes report their saturated links. Disabled: each knows only its own.
     QueueDelaysReported,
+    /// One member's stalls prolong a survey only up to a limit. Disabled: by six times their length.
+    SurveyWaitLimited,
 }
 
 impl Rule {
@@ -370,6 +372,7 @@ impl Rule {
             | Rule::HotSenderStays
             | Rule::QueueDelaysCount
             | Rule::QueueDelaysReported
+            | Rule::SurveyWaitLimited
             | Rule::DurableSeat => &[Replication::Chain],
         }
     }

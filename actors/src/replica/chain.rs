@@ -8,6 +8,7 @@
 //! that a local stall is not blamed on other nodes.
 
 use super::{PendingWalks, overlay::BatchRows, protocol::ReplicaProtocol};
+use crate::broken::{Rule, is_broken};
 use simpledynamo_protocol::{
     chain::{Chain, Rows},
     effect::{Effect, Effects},
@@ -67,6 +68,9 @@ impl ChainTimes {
         }
         if let Some(measured) = self.peers.changed(&mut self.version) {
             chain.set_round_trips(&measured.round_trips);
+            if !is_broken(Rule::SurveyWaitLimited) {
+                chain.limit_surveys(&measured.round_trips);
+            }
             chain.set_probed(measured.answered);
         }
         self.peers.request_probes(chain.silent_peers(now));

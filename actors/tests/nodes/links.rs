@@ -165,6 +165,11 @@ fn a_region_keeps_serving_while_large_values_fill_its_links() -> Result<(), Fail
 }
 
 #[test]
+fn earlier_stalls_of_a_tail_do_not_prolong_its_survey() -> Result<(), Failure> {
+    link_scenes::a_tail_stops_after_stalls(config(Replication::Chain))
+}
+
+#[test]
 fn a_sudden_queue_neither_changes_a_chain_nor_repeats_its_writes() -> Result<(), Failure> {
     link_scenes::a_burst_fills_one_link_of_the_chains(config(Replication::Chain))
 }

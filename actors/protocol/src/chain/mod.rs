@@ -162,6 +162,8 @@ struct RangeChain {
     /// The nodes that vote on the configuration.
     replicas: Vec<NodeId>,
     round_trip: RoundTrip,
+    /// See [`RoundTrips::survey_limit`].
+    survey_limit: Duration,
     handover: handover::Handover,
     state: MemberState,
     register: config_register::ConfigRegister,
@@ -293,6 +295,13 @@ impl Chain {
     pub fn set_round_trips(&mut self, round_trips: &RoundTrips) {
         for range in self.ranges.values_mut() {
             range.round_trip = round_trips.slowest_along(&range.replicas);
+        }
+    }
+
+    /// Limits how far the stalls of one replica can prolong a survey.
+    pub fn limit_surveys(&mut self, round_trips: &RoundTrips) {
+        for range in self.ranges.values_mut() {
+            range.survey_limit = round_trips.survey_limit(&range.replicas);
         }
     }
 
@@ -589,6 +598,7 @@ impl RangeChain {
             replicas: entry.voters().collect(),
             entry,
             round_trip: RoundTrip::default(),
+            survey_limit: Duration::MAX,
             handover: handover::Handover::default(),
             state,
             parked: VecDeque::new(),

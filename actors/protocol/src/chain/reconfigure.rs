@@ -39,6 +39,9 @@ const SURVEY_EXTENSIONS: u32 = 4;
 /// That wait grows by this many of the surveying node's own stalls.
 const SURVEY_STALLS: u32 = 4;
 
+/// The least limit of a survey's time-out, in request timeouts: a quarter of the default deadline.
+const SURVEY_LIMIT_TIMEOUTS: u32 = 5;
+
 const SURVEY_PAUSE: Duration = Duration::from_millis(50);
 
 /// How often the head announces the chain to replicas that are not in it. A replica that was only
@@ -75,6 +78,13 @@ impl RangeChain {
         }
     }
 
+    /// The unit of a survey's waits. The requests must outlast a survey, even if the silent member has
+    /// stalled before.
+    fn survey_timeout(&self, core: &Core) -> Duration {
+        let limit = self.survey_limit.max(core.settings.request_timeout * SURVEY_LIMIT_TIMEOUTS);
+        self.timeout(core).min(limit)
+    }
+
     /// Surveys all replicas of the range, unless a survey is in progress or has just ended.
     pub(super) fn start_survey(&mut self, core: &mut Core, io: &mut ChainIo<'_>) {
         let now = io.now.mono;
@@ -86,7 +96,7 @@ impl RangeChain {
             return self.start_register_op(core, RegisterOp::Settle, io);
         }
         let rpc = core.next_rpc();
-        let until = now + self.timeout(core) * SURVEY_TIMEOUTS;
+        let until = now + self.survey_timeout(core) * SURVEY_TIMEOUTS;
         let mut present = BTreeMap::new();
         for node in &self.replicas {
             if *node == core.me {
@@ -250,7 +260,7 @@ impl RangeChain {
     pub(super) fn late_members(&self, core: &Core, now: Time) -> impl Iterator<Item = NodeId> {
         let present = match &self.survey {
             SurveyState::Collecting { began, present, .. } => {
-                Some(present).filter(|_| now.since(*began) >= self.timeout(core) / 2)
+                Some(present).filter(|_| now.since(*began) >= self.survey_timeout(core) / 2)
             }
             SurveyState::Idle | SurveyState::Changing => None,
         };
@@ -264,7 +274,7 @@ impl RangeChain {
     /// A stall of this node delays its survey and its probes, so it does not count as silence.
     fn extend_survey(&mut self, core: &Core, io: &mut ChainIo<'_>) -> bool {
         let SurveyState::Collecting { began, .. } = self.survey else { return false };
-        let (now, timeout) = (io.now.mono, self.timeout(core));
+        let (now, timeout) = (io.now.mono, self.survey_timeout(core));
         let stalled = |since: Time| core.last_stall.end.since(core.last_stall.start.max(since));
         let silence = |since: Time| now.since(since).saturating_sub(stalled(since));
         let may_be_alive = |node: &NodeId| {

@@ -166,6 +166,22 @@ impl RoundTrips {
         self.slowest_of(replicas.iter().copied()).max(RoundTrip(self.queues.between(counts)))
     }
 
+    /// The longest useful time-out for a survey of these replicas. A router that suspects the slowest
+    /// one has a deadline by the others alone, of which this is a quarter. It still covers the queues of
+    /// all links, and one round trip to that replica.
+    #[must_use]
+    pub fn survey_limit(&self, replicas: &[NodeId]) -> Duration {
+        let counts = |end| replicas.contains(&end) && !self.suspected.contains(&end);
+        let trusted = replicas.iter().copied().filter(|peer| counts(*peer));
+        let Some(slowest) = trusted.max_by_key(|peer| self.of(*peer)) else {
+            return Duration::ZERO;
+        };
+        let others = self.slowest_of(replicas.iter().copied().filter(|peer| *peer != slowest));
+        let queue = RoundTrip(self.queues.of(slowest).max(self.queues.between(counts)));
+        let distance = self.samples.get(&slowest).map(Samples::unloaded).unwrap_or_default();
+        distance.max(others.max(queue).deadline(Duration::ZERO) / 4)
+    }
+
     /// The median round trip without queues. A peer that is always behind does not change it.
     #[must_use]
     pub fn unloaded(&self) -> Duration {
