@@ -189,8 +189,12 @@ impl NodeState {
         let chain =
             Chain::new(config, node.incarnation, persisted, &chains, role, node.clock.mono())
                 .with_pages(PageAccess::new(self.pages.clone()));
-        let times =
-            ChainTimes::new(node.peer_times.clone(), node.metrics.clone(), node.clock.clone());
+        let times = ChainTimes::new(
+            node.peer_times.clone(),
+            node.metrics.clone(),
+            node.clock.clone(),
+            settings.deadline,
+        );
         Ok(Box::new(Chains::new(chain, node.ring.get(), self.walks.clone(), times)))
     }
 

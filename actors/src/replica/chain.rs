@@ -44,6 +44,8 @@ pub struct ChainTimes {
     peers: PeerTimes,
     metrics: Arc<Metrics>,
     clock: Clock,
+    /// The configured deadline of an operation.
+    deadline: Duration,
     version: u64,
     /// The end and the length of the longest recent stall.
     stall: (Time, Duration),
@@ -51,8 +53,13 @@ pub struct ChainTimes {
 
 impl ChainTimes {
     #[must_use]
-    pub fn new(peers: PeerTimes, metrics: Arc<Metrics>, clock: Clock) -> ChainTimes {
-        ChainTimes { peers, metrics, clock, version: 0, stall: Default::default() }
+    pub fn new(
+        peers: PeerTimes,
+        metrics: Arc<Metrics>,
+        clock: Clock,
+        deadline: Duration,
+    ) -> ChainTimes {
+        ChainTimes { peers, metrics, clock, deadline, version: 0, stall: Default::default() }
     }
 
     /// `now` is when the tick was queued, so the time since then is the stall of the writer.
@@ -69,7 +76,7 @@ impl ChainTimes {
         if let Some(measured) = self.peers.changed(&mut self.version) {
             chain.set_round_trips(&measured.round_trips);
             if !is_broken(Rule::SurveyWaitLimited) {
-                chain.limit_surveys(&measured.round_trips);
+                chain.limit_surveys(&measured.round_trips, self.deadline);
             }
             chain.set_probed(measured.answered);
         }
@@ -323,7 +330,12 @@ mod tests {
             let (acceptor_state, now) = (AcceptorState::default(), Time::default());
             let chain = Chain::new(settings, 2, acceptor_state, &stored, voter_state, now);
             let walks = PendingWalks::new(WalkSchedule::new(&Paging::DEFAULT, false));
-            let times = ChainTimes::new(PeerTimes::default(), Arc::default(), Clock::system());
+            let times = ChainTimes::new(
+                PeerTimes::default(),
+                Arc::default(),
+                Clock::system(),
+                Duration::from_secs(2),
+            );
             let chains = Chains::new(chain, ring.clone(), walks, times);
             assert!(stored.member_states.keys().all(|range| chains.votes(*range, rpc) == counts));
         }

@@ -299,9 +299,9 @@ impl Chain {
     }
 
     /// Limits how far the stalls of one replica can prolong a survey.
-    pub fn limit_surveys(&mut self, round_trips: &RoundTrips) {
+    pub fn limit_surveys(&mut self, round_trips: &RoundTrips, deadline: Duration) {
         for range in self.ranges.values_mut() {
-            range.survey_limit = round_trips.survey_limit(&range.replicas);
+            range.survey_limit = round_trips.survey_limit(&range.replicas, deadline);
         }
     }
 

@@ -39,9 +39,6 @@ const SURVEY_EXTENSIONS: u32 = 4;
 /// That wait grows by this many of the surveying node's own stalls.
 const SURVEY_STALLS: u32 = 4;
 
-/// The least limit of a survey's time-out, in request timeouts: a quarter of the default deadline.
-const SURVEY_LIMIT_TIMEOUTS: u32 = 5;
-
 const SURVEY_PAUSE: Duration = Duration::from_millis(50);
 
 /// How often the head announces the chain to replicas that are not in it. A replica that was only
@@ -81,8 +78,7 @@ impl RangeChain {
     /// The unit of a survey's waits. The requests must outlast a survey, even if the silent member has
     /// stalled before.
     fn survey_timeout(&self, core: &Core) -> Duration {
-        let limit = self.survey_limit.max(core.settings.request_timeout * SURVEY_LIMIT_TIMEOUTS);
-        self.timeout(core).min(limit)
+        self.timeout(core).min(self.survey_limit.max(core.settings.request_timeout))
     }
 
     /// Surveys all replicas of the range, unless a survey is in progress or has just ended.
@@ -273,7 +269,7 @@ impl RangeChain {
     ///
     /// A stall of this node delays its survey and its probes, so it does not count as silence.
     fn extend_survey(&mut self, core: &Core, io: &mut ChainIo<'_>) -> bool {
-        let SurveyState::Collecting { began, .. } = self.survey else { return false };
+        let SurveyState::Collecting { began, ref present, .. } = self.survey else { return false };
         let (now, timeout) = (io.now.mono, self.survey_timeout(core));
         let stalled = |since: Time| core.last_stall.end.since(core.last_stall.start.max(since));
         let silence = |since: Time| now.since(since).saturating_sub(stalled(since));
@@ -281,7 +277,10 @@ impl RangeChain {
             silence(began) < timeout * SURVEY_TIMEOUTS
                 || core.probed.get(node).is_some_and(|at| silence(*at) < timeout)
         };
-        let awaited: Vec<_> = self.late_members(core, now).filter(may_be_alive).collect();
+        // The time-out may have grown, so that a missing member is not even late.
+        let members = self.state.config.members.iter().map(|member| member.node);
+        let missing = members.filter(|node| !present.contains_key(node));
+        let awaited: Vec<_> = missing.filter(may_be_alive).collect();
         let limit = timeout * (SURVEY_TIMEOUTS + SURVEY_EXTENSIONS) + core.stall * SURVEY_STALLS;
         if awaited.is_empty() || now.since(began) >= limit {
             return false;

@@ -170,16 +170,17 @@ impl RoundTrips {
     /// one has a deadline by the others alone, of which this is a quarter. It still covers the queues of
     /// all links, and one round trip to that replica.
     #[must_use]
-    pub fn survey_limit(&self, replicas: &[NodeId]) -> Duration {
+    pub fn survey_limit(&self, replicas: &[NodeId], deadline: Duration) -> Duration {
         let counts = |end| replicas.contains(&end) && !self.suspected.contains(&end);
         let trusted = replicas.iter().copied().filter(|peer| counts(*peer));
         let Some(slowest) = trusted.max_by_key(|peer| self.of(*peer)) else {
-            return Duration::ZERO;
+            return deadline / 4;
         };
         let others = self.slowest_of(replicas.iter().copied().filter(|peer| *peer != slowest));
         let queue = RoundTrip(self.queues.of(slowest).max(self.queues.between(counts)));
-        let distance = self.samples.get(&slowest).map(Samples::unloaded).unwrap_or_default();
-        distance.max(others.max(queue).deadline(Duration::ZERO) / 4)
+        let distance =
+            self.shortest().find(|(peer, _)| *peer == slowest).map_or(Duration::ZERO, |it| it.1);
+        distance.max(others.max(queue).deadline(deadline) / 4)
     }
 
     /// The median round trip without queues. A peer that is always behind does not change it.

@@ -6,16 +6,16 @@ use simpledynamo_protocol::{
     command::Command,
     effect::Effects,
     message::Request,
+    overload::round_trip::RoundTrips,
     record::{Key, dedup::OpId},
     register::acceptor::{AcceptorState, VoterState},
     ring::{NodeId, Ring},
     time::{Now, Time},
 };
-use std::ops::Range;
+use std::{ops::Range, time::Duration};
 
-/// When the survey ends that an unacknowledged write starts at time 1. All times are in request
-/// timeouts. The tail answers probes until `last_probe`.
-fn survey_end(stall: Range<u32>, last_probe: u32) -> Option<u32> {
+/// Returns a head that has forwarded a write at time 0, its tail, and the request timeout.
+fn waiting_head() -> (Chain, NodeId, Duration) {
     let (ring, key) = (Ring::new([1, 2, 3].map(NodeId), 3), Key::from("k"));
     let replicas = &ring.locate_client_key(&key).replicas;
     let (head, tail) = (replicas[0], replicas[2]);
@@ -35,6 +35,14 @@ fn survey_end(stall: Range<u32>, last_probe: u32) -> Option<u32> {
     };
     chain.message(start, head, write.into(), &mut |_| None, out);
     chain.flush(start, &mut |_| None, out);
+    (chain, tail, timeout)
+}
+
+/// When the survey ends that an unacknowledged write starts at time 1. All times are in request
+/// timeouts. The tail answers probes until `last_probe`.
+fn survey_end(stall: Range<u32>, last_probe: u32) -> Option<u32> {
+    let (mut chain, tail, timeout) = waiting_head();
+    let (start, out) = (Now::default(), &mut Effects::new());
     let at = |time| Time::default() + timeout * time;
     (1..100).find(|&time| {
         // The ticks of a stall are handled at its end, each with the time of its arrival.
@@ -67,4 +75,17 @@ fn a_stall_before_the_survey_does_not_delay_a_failover() {
 #[test]
 fn a_survey_ends_although_a_member_answers_all_probes() {
     assert_eq!(survey_end(0..0, 100), Some(7));
+}
+
+#[test]
+fn a_survey_goes_on_if_its_time_out_grows() {
+    let (mut chain, tail, timeout) = waiting_head();
+    let at = |time| Time::default() + timeout * time;
+    let mut trips = RoundTrips::default();
+    [10, 20].into_iter().for_each(|time| trips.add(at(time), tail, timeout * 3));
+    for time in 1..=6 {
+        chain.wake(Now { mono: at(time), ..Now::default() }, &mut |_| None, &mut Effects::new());
+        chain.set_round_trips(&trips);
+    }
+    assert!(chain.silent_peers(at(6)).contains(&tail), "the survey of time 1 has ended");
 }

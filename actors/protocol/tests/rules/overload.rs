@@ -338,17 +338,19 @@ fn the_estimate_follows_a_slow_link_but_not_one_stall() {
 #[test]
 fn the_limit_of_a_survey_ignores_only_the_stalls_of_one_replica() {
     let replicas = [NodeId(1), NodeId(2), NodeId(3)];
-    let limit = |second: [u64; 4], third: [u64; 4]| {
+    let limit = |second: &[u64], third: &[u64], deadline| {
         let mut trips = RoundTrips::default();
-        for (poll, (second, third)) in (1..).zip(second.into_iter().zip(third)) {
-            trips.add(at(poll * 1_000), replicas[1], ms(second));
-            trips.add(at(poll * 1_000), replicas[2], ms(third));
+        for (poll, (second, third)) in (1..).zip(second.iter().zip(third)) {
+            trips.add(at(poll * 1_000), replicas[1], ms(*second));
+            trips.add(at(poll * 1_000), replicas[2], ms(*third));
         }
-        trips.survey_limit(&replicas)
+        trips.survey_limit(&replicas, ms(deadline))
     };
-    assert_eq!(limit([5; 4], [2, 700, 400, 2]), ms(30));
-    assert_eq!(limit([5; 4], [300; 4]), ms(300), "a distant replica");
-    assert_eq!(limit([2, 300, 300, 2], [2, 700, 400, 2]), ms(1_800), "a busy cluster");
+    let stalls = [2, 700, 400, 2];
+    assert_eq!(limit(&[5; 4], &stalls, 2_000), ms(500));
+    assert_eq!(limit(&[5; 4], &stalls, 30_000), ms(7_500));
+    assert_eq!(limit(&[5; 2], &[900; 2], 2_000), ms(900), "a distant replica");
+    assert_eq!(limit(&[2, 300, 300, 2], &stalls, 2_000), ms(1_800), "a busy cluster");
 }
 
 #[test]

@@ -128,7 +128,7 @@ impl Budget {
     }
 
     /// Raises the memory limit in proportion to the script's data, so that a script can hold what
-    /// it reads, while one that fills memory by itself ends early.
+    /// it reads, while one that uses little data ends early.
     pub(super) fn allow_for(&self, lua: &Lua, data: impl FnOnce() -> usize) -> mlua::Result<()> {
         let (memory, memory_max) = (self.memory.get(), self.memory_max.get());
         if memory == memory_max {
