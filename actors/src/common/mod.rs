@@ -1,6 +1,7 @@
 //! Utilities that every actor may use: these modules, and those of the base package.
 
 pub(crate) mod handler_slots;
+pub(crate) mod ordered_watch;
 pub mod shards;
 pub(crate) mod silent_peers;
 pub(crate) mod turn_budget;

@@ -10,6 +10,7 @@ use crate::{
     bridge::BridgeHandle,
     common::{
         context::NodeContext,
+        ordered_watch::OrderedWatch,
         shards::{HEARTBEAT_INTERVAL, Heartbeat, ShardIndex},
         silent_peers::{self, PeerEvent},
     },
@@ -245,7 +246,7 @@ impl Node {
             replicas: Replicas {
                 me,
                 ring,
-                suspected: self.state.suspected.subscribe(),
+                suspected: OrderedWatch::new(self.state.suspected.subscribe()),
                 detector: self.addresses.detector.clone().recipient(),
                 request_timeout: self.state.settings.request_timeout,
                 admission: transactions.admission().clone(),

@@ -47,7 +47,6 @@ impl<R> PeerCalls<R> {
         let rpc = self.last.get();
         let (reply, mut response) = oneshot::channel();
         self.pending.borrow_mut().insert(rpc, reply);
-        let mut suspected = replicas.suspected.clone();
         let mut has_timed_out = false;
         for round in 0..REQUESTS_MAX {
             if self.bridge.send(node, &request(rpc, has_timed_out), Cause::NONE) != Sent::Queued {
@@ -58,7 +57,7 @@ impl<R> PeerCalls<R> {
                 // A random choice would make a simulation irreproducible.
                 biased;
                 it = &mut response => return CallEnd { response: it.ok(), has_timed_out },
-                _ = suspected.wait_for(|nodes| nodes.contains(&node)) => true,
+                () = replicas.suspected.wait_for(|nodes| nodes.contains(&node)) => true,
                 () = sleep(replicas.stagger() * (1 << round)) => false,
             };
             has_timed_out = true;

@@ -2,13 +2,12 @@
 
 use crate::{
     broken::{Rule, is_broken},
-    common::{admission::AdmissionControl, current_ring::CurrentRing},
+    common::{admission::AdmissionControl, current_ring::CurrentRing, ordered_watch::OrderedWatch},
     messages::CheckPeer,
 };
 use actix::Recipient;
 use simpledynamo_protocol::{record::Key, ring::NodeId};
 use std::{collections::BTreeSet, time::Duration};
-use tokio::sync::watch;
 
 /// The least time by which each replica of an entity follows its predecessor in the preference list.
 const STAGGER: Duration = Duration::from_millis(250);
@@ -18,7 +17,7 @@ const STAGGER_WAIT_MAX: Duration = Duration::from_secs(2);
 pub(crate) struct Replicas {
     pub(crate) me: NodeId,
     pub(crate) ring: CurrentRing,
-    pub(crate) suspected: watch::Receiver<BTreeSet<NodeId>>,
+    pub(crate) suspected: OrderedWatch<BTreeSet<NodeId>>,
     pub(crate) detector: Recipient<CheckPeer>,
     pub(crate) request_timeout: Duration,
     pub(crate) admission: AdmissionControl,
