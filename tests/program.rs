@@ -39,7 +39,8 @@ struct Paid;
 impl Handle<Pay> for Order {
     type Reply = u64;
     fn handle(&mut self, Pay(amount): Pay, cx: &mut Cx<Self>) -> u64 {
-        self.0 = self.0.checked_add(amount).expect("the total is too large");
+        assert!(amount < u64::MAX, "the total is too large");
+        self.0 += amount;
         cx.job("mail", self.0);
         self.0
     }
