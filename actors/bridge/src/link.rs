@@ -13,7 +13,7 @@
 //! never depends on delivery.
 //!
 //! **A connection ends** when it fails, when a write makes no progress, when another incarnation of
-//! the peer dials this node, and when the peer stays [silent](super::silence).
+//! the peer dials this node, and when the peer stays silent (`silence.rs`).
 //!
 //! **Memory.** Queued and unwritten bytes together stay within `peer_bytes`. The buffers may take
 //! twice that, and are freed after a burst. A message above the limit is sent alone.

@@ -40,7 +40,7 @@ pub struct DeadLetter {
     pub span: SpanId,
     pub parent: SpanId,
     /// The name of a timer, or of the message that answers an ask. Otherwise empty. See also
-    /// [`DeadLetter::forbid_retry`].
+    /// `DeadLetter::forbid_retry`.
     pub timer: Bytes,
     /// The period of a repeating timer in milliseconds, or 0.
     pub period: u64,
