@@ -9,6 +9,7 @@
 //! leave at their own deadlines.
 
 use super::{LEFTOVERS_MAX, TransactionsInner, driver::TxnDriver};
+use crate::common::ordered_watch::OrderedWatch;
 use simpledynamo_data::{
     operation::{TxnReply, TxnStep},
     value::{
@@ -57,11 +58,19 @@ pub(super) enum Progress {
 }
 
 /// The recovery of one attempt.
-#[derive(Default)]
 pub(super) struct Recovery {
     /// The waiters for the next round.
     waiters: RefCell<Vec<Waiter>>,
     progress: watch::Sender<Progress>,
+    progress_watch: Rc<OrderedWatch<Progress>>,
+}
+
+impl Default for Recovery {
+    fn default() -> Recovery {
+        let (progress, receiver) = watch::channel(Progress::default());
+        let progress_watch = Rc::new(OrderedWatch::new(receiver));
+        Recovery { waiters: RefCell::default(), progress, progress_watch }
+    }
 }
 
 impl TransactionsInner {
@@ -100,11 +109,10 @@ impl TransactionsInner {
         let recovery = Rc::clone(self.recoveries.borrow_mut().entry(txn).or_insert_with(start));
         let (ended, end) = oneshot::channel();
         recovery.waiters.borrow_mut().push(Waiter { blocked, ended });
-        let mut progress = recovery.progress.subscribe();
+        let progress = Rc::clone(&recovery.progress_watch);
         let gives_up = async move {
             sleep_until(deadline).await;
-            // An error means that the recovery has ended.
-            let _ = progress.wait_for(|progress| *progress >= limit).await;
+            progress.wait_for(|progress| *progress >= limit).await;
         };
         async move {
             tokio::select! {
@@ -204,8 +212,9 @@ impl Recovery {
 mod tests {
     use super::*;
     use crate::transaction::tests::with_one_blocking_thread;
+    use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
     use std::time::Duration;
-    use tokio::time::sleep;
+    use tokio::{task::unconstrained, time::sleep};
 
     #[test]
     fn background_recoveries_are_limited_in_total_and_per_attempt() {
@@ -226,6 +235,24 @@ mod tests {
             assert!(shared.has_recovery_backlog(TxnId(1, 128)));
             (1..1_024).for_each(|_| begin(TxnId(1, 0)));
             assert!(shared.has_recovery_backlog(TxnId(1, 0)));
+        });
+    }
+
+    #[test]
+    fn the_waiters_of_a_stalled_recovery_leave_in_their_order() {
+        with_one_blocking_thread(async |transactions| {
+            let (shared, txn, key) = (&transactions.0, TxnId(1, 1), Key::from("k"));
+            let deadline = Instant::now() - Duration::from_secs(1);
+            let wait = |number: u32| {
+                let end = shared.join_recovery(txn, &key, vec![], deadline, Progress::Stalled);
+                unconstrained(end).map(move |_| number)
+            };
+            let mut waiters: FuturesUnordered<_> = (0..40).map(wait).collect();
+            let mut left =
+                || Vec::from_iter((0..200).filter_map(|_| waiters.next().now_or_never()?));
+            assert_eq!(left(), [0; 0]);
+            shared.recoveries.borrow()[&txn].progress.send_replace(Progress::Stalled);
+            assert_eq!(left(), Vec::from_iter(0..40));
         });
     }
 
