@@ -146,6 +146,9 @@ rules! {
     ChangedRingLearner,
     /// A move copies every tombstone. Disabled: it skips those below the node's absent floor.
     TransferTombstones,
+    /// After a change of their range, later replicas collect the tombstones that the first one
+    /// lacks. Disabled: these stay forever.
+    LeftoverTombstones,
     /// A `Welcome` counts only when the node has its sender's ring map. Disabled: immediately.
     WelcomeNeedsMap,
     /// A founder refuses the map of another cluster with the same id. Disabled: it adopts the map.
@@ -366,6 +369,7 @@ impl Rule {
             | Rule::OldEpochRefused
             | Rule::HeadKeeps
             | Rule::JoinerCopies
+            | Rule::LeftoverTombstones
             | Rule::SparedCounts
             | Rule::RestartNeedsAllMembers
             | Rule::ForcedEpochSkips

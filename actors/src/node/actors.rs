@@ -8,6 +8,7 @@ use super::{
 use crate::{
     backup::{SnapshotDeps, SnapshotService},
     bridge::BridgeHandle,
+    broken::{Rule, is_broken},
     common::{
         context::NodeContext,
         ordered_watch::OrderedWatch,
@@ -392,7 +393,9 @@ impl Node {
         let catch_up =
             CatchUp::new(context.me, ring.clone(), !is_voter, self.first_rpc(callers::CATCH_UP));
         let ages = (settings.tombstone_grace, settings.longest_lifetime());
-        let sweep = Sweep::new(context.me, ring.clone(), ages, self.first_rpc(callers::SWEEP));
+        let has_chains = settings.replication == Replication::Chain;
+        let sweep = Sweep::new(context.me, ring.clone(), ages, self.first_rpc(callers::SWEEP))
+            .collecting_leftovers(has_chains && !is_broken(Rule::LeftoverTombstones));
         let deps = AntiEntropyDeps {
             sweep_index: self.state.sweep_index.clone(),
             shared: self.shared.clone(),

@@ -5,7 +5,9 @@ use simpledynamo_actors::{
     harness::{
         Cluster, Config, Failure, Faults, RingChange, Sim,
         broken::Rule,
-        message::{Accept, AskDigests, KnownIncarnations, NewRing, Records, Request, RingReport},
+        message::{
+            Accept, AskDigests, Collect, KnownIncarnations, NewRing, Records, Request, RingReport,
+        },
         ms,
     },
     messages::Phase,
@@ -52,6 +54,7 @@ scenes! {
     a_key_is_deleted_while_it_is_copied: MoveKeepsTombstones Quorum "no order explains",
     an_older_copy_has_only_new_peers: IncarnationsInherited Quorum "no order explains",
     a_tombstone_moves_to_a_node_with_a_high_floor: TransferTombstones Quorum "lacks the tombstone",
+    the_first_replica_changes_during_a_collection: LeftoverTombstones Chain "keeps the tombstone",
     a_wiped_node_has_only_new_peers: ChangedRingLearner Quorum "is Serving",
     a_wiped_node_lacks_the_map: WelcomeNeedsMap Quorum "is Learning",
     a_map_names_the_stores_of_another_cluster: ForeignMapRefused Quorum "has adopted the map",
@@ -176,6 +179,33 @@ fn a_tombstone_moves_to_a_node_with_a_high_floor(config: Config) -> Result<(), F
     t.remove(5554)?;
     t.until_ring_rests()?;
     ensure(t.stored(NEWCOMER, &moving).is_some(), "the newcomer lacks the tombstone")
+}
+
+/// B is the first replica, and its `Collect` reaches only the head A, which then becomes the first.
+fn the_first_replica_changes_during_a_collection(config: Config) -> Result<(), Failure> {
+    let (mut t, [a, b, c]) = with_a_key(config)?;
+    let holders = |t: &Sim| [a, b, c].map(|node| t.stored(node, "x").is_some());
+    let mut map = t.ring().map().clone();
+    let mut swap_first_two = |t: &mut Sim| {
+        map = map.successor();
+        map.ranges.iter_mut().for_each(|range| range.replicas.swap(0, 1));
+        let ring = Ring::of(map.clone()).map_err(|why| Failure { text: why.to_owned() })?;
+        for node in [a, b, c] {
+            t.inside(node, |it| async move { Some(it.ring.current) })?.publish(ring.clone());
+        }
+        Ok::<_, Failure>(())
+    };
+    swap_first_two(&mut t)?;
+    t.link(b, c).only::<Collect>().drop(1.0);
+    t.client(a).del("x")?;
+    t.advance(COLLECTION)?;
+    assert_eq!(holders(&t), [false, true, true]);
+    swap_first_two(&mut t)?;
+    t.heal();
+    t.advance(ms(2_000))?;
+    assert_eq!(holders(&t), [false, true, true], "the waiting period has not begun anew");
+    t.advance(3 * COLLECTION)?;
+    ensure(holders(&t) == [false; 3], "a replica keeps the tombstone")
 }
 
 /// All nodes that knew A's store are replaced while A is down, and their records of it are lost. A

@@ -15,7 +15,7 @@ use simpledynamo_protocol::{
     ring::NodeId,
     time::{Now, Time},
 };
-use std::{collections::VecDeque, time::Duration};
+use std::{cell::Cell, collections::VecDeque, time::Duration};
 
 const GRACE: Duration = Duration::from_secs(3_600);
 
@@ -48,10 +48,21 @@ fn sweep_while(
     lifetime: Duration,
     stores: &mut Stores,
     filter: impl Fn(u64, NodeId, &Message) -> bool,
+    change: impl FnMut(u64, &mut Stores),
+) -> Vec<Key> {
+    sweep_at(ring().replicas_of(&key())[0], rounds, lifetime, stores, filter, change)
+}
+
+fn sweep_at(
+    me: NodeId,
+    rounds: u32,
+    lifetime: Duration,
+    stores: &mut Stores,
+    filter: impl Fn(u64, NodeId, &Message) -> bool,
     mut change: impl FnMut(u64, &mut Stores),
 ) -> Vec<Key> {
-    let me = ring().replicas_of(&key())[0];
-    let mut sweep = Sweep::new(me, ring(), (GRACE, lifetime), RpcId::default());
+    let mut sweep =
+        Sweep::new(me, ring(), (GRACE, lifetime), RpcId::default()).collecting_leftovers(true);
     let (mut out, mut expired) = (Vec::new(), Vec::new());
     let end = Time(0) + ROUND_EVERY * rounds;
     let round = u64::try_from(ROUND_EVERY.as_micros()).expect("short");
@@ -102,6 +113,38 @@ fn an_old_tombstone_that_all_hold_is_collected() {
     sweep(&mut stores, |_, _, _| true);
     assert!(holders(&stores).is_empty());
     assert!(stores.values().all(|store| store.acceptor.absent_floor() == 4));
+}
+
+#[test]
+fn a_later_replica_collects_only_what_the_first_has_collected() {
+    let [first, second, third] = ring().replicas_of(&key())[..] else { panic!("three replicas") };
+    let remaining = |at: &[NodeId], absent_floor| {
+        let mut stores = stores();
+        let state = AcceptorState { absent_floor, ..AcceptorState::default() };
+        stores.get_mut(&first).unwrap().acceptor = Acceptor::new(first, state, VoterState::Voter);
+        hold(&mut stores, at, &key(), &tombstone(4, 2, OLD));
+        sweep_at(second, 4, Duration::ZERO, &mut stores, |_, _, _| true, |_, _| ());
+        holders(&stores).len()
+    };
+    assert_eq!(remaining(&[second, third], 4), 0);
+    assert_eq!(remaining(&[second, third], 3), 2);
+    assert_eq!(remaining(&[first, second, third], 4), 3);
+}
+
+#[test]
+fn a_later_replica_repeats_its_own_collection() {
+    let (mut stores, second) = (stores(), ring().replicas_of(&key())[1]);
+    for (id, store) in &mut stores {
+        let state = AcceptorState { absent_floor: 4, ..AcceptorState::default() };
+        store.acceptor = Acceptor::new(*id, state, VoterState::Voter);
+    }
+    hold(&mut stores, &[second], &key(), &tombstone(4, 2, OLD));
+    let collects = Cell::new(0);
+    let drops_the_first = |_, _, message: &Message| {
+        !matches!(message, Message::Collect(_)) || collects.replace(collects.get() + 1) > 0
+    };
+    sweep_at(second, 4, Duration::ZERO, &mut stores, drops_the_first, |_, _| ());
+    assert_eq!((holders(&stores), collects.get()), (Vec::new(), 2));
 }
 
 #[test]

@@ -41,7 +41,7 @@ impl Due {
     }
 
     /// The work of the replica with this index in the preference list. Only the first replica
-    /// collects tombstones and recovers transactions.
+    /// keeps track of tombstones and recovers transactions.
     #[must_use]
     #[inline]
     pub fn for_replica(self, rank: usize) -> Option<Due> {

@@ -24,6 +24,10 @@
 //! No tombstone is collected while its range moves, because a new replica may have copied the value
 //! before it. After the move the watch begins anew.
 //!
+//! A new first replica may have collected a tombstone that others still hold. With quorums, its
+//! anti-entropy rewrites such a *leftover*. Chains have none, so their later replicas check their
+//! old tombstones after a change of the range, and collect the leftovers by the same rules.
+//!
 //! Caveat: a tombstone dated in the future counts as old. Its age is unknown, and it should not
 //! stay until the clocks catch up.
 
@@ -72,6 +76,7 @@ pub struct Sweep {
     ring: Ring,
     grace: WallMillis,
     watch: Duration,
+    collects_leftovers: bool,
     rpc: RpcId,
     checks: Checks,
     refill: Refill,
@@ -105,6 +110,7 @@ impl Sweep {
             // A request may arrive for two lifetimes: one until its operation sends the last
             // request, and one more while that request is in transit.
             watch: lifetime * 2,
+            collects_leftovers: false,
             rpc,
             checks: Checks::default(),
             refill: Refill::default(),
@@ -116,6 +122,12 @@ impl Sweep {
         }
     }
 
+    /// Lets this node collect the tombstones that a new first replica lacks. Chains need that.
+    #[must_use]
+    pub fn collecting_leftovers(self, collects_leftovers: bool) -> Sweep {
+        Sweep { collects_leftovers, ..self }
+    }
+
     /// Switches to a newer ring map. In the ranges that have changed, all work begins anew.
     pub fn adopt(&mut self, ring: Ring) {
         let old = std::mem::replace(&mut self.ring, ring);
@@ -124,10 +136,15 @@ impl Sweep {
         self.checks.retain(is_unchanged);
         self.refill.retain(is_unchanged);
         self.takeover_refill.retain(is_unchanged);
-        for (range, rank) in own_ranges(&self.ring, self.me).filter(|it| !is_unchanged(it.0)) {
-            let refill = if rank == 0 { &mut self.refill } else { &mut self.takeover_refill };
-            refill.add(&self.ring, range, rank, true);
+        let changed = own_ranges(&self.ring, self.me).filter(|it| !is_unchanged(it.0));
+        for (range, rank) in Vec::from_iter(changed) {
+            self.list_again(range, rank);
         }
+    }
+
+    fn list_again(&mut self, range: RangeId, rank: usize) {
+        let refill = if rank == 0 { &mut self.refill } else { &mut self.takeover_refill };
+        refill.add(&self.ring, range, rank, true);
     }
 
     /// For how many milliseconds the first expiry and the first tombstone in the index have been due.
@@ -195,8 +212,10 @@ impl Sweep {
         index: &mut SweepIndex,
         out: &mut Vec<Step>,
     ) {
-        self.refill.message(&listed, index);
-        self.takeover_refill.message(&listed, index);
+        let young = self.young(now);
+        let may_be_leftover = |deleted_at| self.collects_leftovers && !young.contains(&deleted_at);
+        self.refill.message(&listed, may_be_leftover, index);
+        self.takeover_refill.message(&listed, may_be_leftover, index);
         if let Some(check) = self.checks.message(from, listed) {
             self.decide(now, check, index, out);
             self.checks.advance(now.mono, (self.me, &self.ring), &mut self.rpc, out);
@@ -259,8 +278,9 @@ impl Sweep {
     fn schedule(&mut self, key: &Key, stage: Stage, after: Time) -> bool {
         let range = self.ring.locate(key);
         let may_collect = range.moving.is_none() && !self.checks.suspended.contains(&range.id);
-        let is_swept = rank(range, self.me)
-            .is_some_and(|rank| stage == Stage::Local || (rank == 0 && may_collect));
+        let is_swept = rank(range, self.me).is_some_and(|rank| {
+            stage == Stage::Local || (may_collect && (rank == 0 || self.collects_leftovers))
+        });
         if is_swept {
             self.checks.add(batch_after(after), range.id, stage, (key.clone(), Stamp::default()));
         }
@@ -269,9 +289,11 @@ impl Sweep {
 
     fn decide(&mut self, now: Now, check: Check, index: &mut SweepIndex, out: &mut Vec<Step>) {
         let Check { range, stage, keys, answers, .. } = check;
+        let Some(rank) = rank(self.ring.range(range), self.me) else { return };
         if stage != Stage::Local && self.checks.suspended.remove(&range) {
-            self.refill.add(&self.ring, range, 0, true);
+            self.list_again(range, rank);
         }
+        let first = self.ring.range(range).replicas.first().copied().filter(|_| rank > 0);
         let rows = answers
             .iter()
             .flat_map(|(node, it)| it.rows.iter().map(|row| ((*node, &row.key), row)));
@@ -282,9 +304,11 @@ impl Sweep {
                 continue;
             };
             if stage == Stage::Local || deleted_at.is_none_or(|at| self.young(now).contains(&at)) {
-                let due =
-                    Due::of((expires_at, deleted_at)).zip(rank(self.ring.range(range), self.me));
-                index.change(key, None, due.and_then(|(due, rank)| due.for_replica(rank)));
+                let due = Due::of((expires_at, deleted_at));
+                index.change(key, None, due.and_then(|due| due.for_replica(rank)));
+                continue;
+            }
+            if first.is_some_and(|first| rows.contains_key(&(first, key))) {
                 continue;
             }
             let is_collectable = |(node, listed): (&NodeId, &Listed)| match rows.get(&(*node, key))
@@ -304,7 +328,8 @@ impl Sweep {
                 // While the local tombstone exists, a replica that missed its `Collect` gets another.
                 let is_last = others.clone().next().is_none();
                 out.extend(others.chain(is_last.then_some(self.me)).map(collect));
-                (if is_last { Stage::Local } else { Stage::Watched }, Duration::ZERO)
+                // A later replica's index would not take the row back after a local check.
+                (if is_last && rank == 0 { Stage::Local } else { Stage::Watched }, Duration::ZERO)
             };
             self.checks.add(batch_after(now.mono + pause), range, next, (key.clone(), stamp));
         }

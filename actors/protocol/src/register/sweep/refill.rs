@@ -5,7 +5,7 @@ use crate::{
     message::{AskList, Listed, RpcId},
     register::catchup::RPC_TIMEOUT,
     ring::{NodeId, RangeId, Ring},
-    time::Time,
+    time::{Time, WallMillis},
 };
 use std::collections::VecDeque;
 
@@ -61,12 +61,21 @@ impl Refill {
         })
     }
 
-    pub(super) fn message(&mut self, listed: &Listed, index: &mut SweepIndex) {
+    /// `may_be_leftover` takes a tombstone's time of deletion.
+    pub(super) fn message(
+        &mut self,
+        listed: &Listed,
+        may_be_leftover: impl Fn(WallMillis) -> bool,
+        index: &mut SweepIndex,
+    ) {
         let request = self.request.take_if(|(rpc, _)| *rpc == listed.rpc);
         let Some(interval) = request.and_then(|_| self.intervals.pop_front()) else { return };
         for row in &listed.rows {
             let due = Due::of((row.expires_at, row.deleted_at));
-            let due = due.and_then(|due| due.for_replica(interval.rank));
+            let due = due.and_then(|due| match due {
+                Due::Tombstone(at) if interval.is_new && may_be_leftover(at) => Some(due),
+                due => due.for_replica(interval.rank),
+            });
             index.inspect(&row.key, due);
             match due {
                 Some(due) if interval.is_new => index.change(&row.key, None, Some(due)),
