@@ -123,7 +123,7 @@ impl Executor {
                 TxnReply::Busy { txn, primary } => Conflict { key: key.clone(), txn, primary },
                 TxnReply::Needs(other) => break Some(other),
                 TxnReply::Standalone => break None,
-                TxnReply::StandaloneAfterRetry => {
+                TxnReply::STANDALONE_AFTER_RETRY => {
                     is_suspect = true;
                     break None;
                 }

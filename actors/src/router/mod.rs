@@ -440,7 +440,7 @@ impl Router {
                 Verdict::Reply(Reply::Txn(reply))
                     if client.is_suspect && *reply == TxnReply::Standalone =>
                 {
-                    Verdict::Reply(TxnReply::StandaloneAfterRetry.into())
+                    Verdict::Reply(TxnReply::STANDALONE_AFTER_RETRY.into())
                 }
                 verdict => verdict,
             };

@@ -284,6 +284,6 @@ fn a_message_that_returns_from_its_second_coordinator_is_suspect() -> Result<(),
     let reply = |t: &mut Sim| t.ask_key(caller, key.clone(), ask.clone());
     assert_eq!(reply(&mut t)?, Outcome::Reply(TxnReply::Standalone.into()));
     t.crash(first);
-    assert_eq!(reply(&mut t)?, Outcome::Reply(TxnReply::StandaloneAfterRetry.into()));
+    assert_eq!(reply(&mut t)?, Outcome::Reply(TxnReply::STANDALONE_AFTER_RETRY.into()));
     Ok(())
 }

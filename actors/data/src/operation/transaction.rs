@@ -145,10 +145,16 @@ pub enum TxnReply {
     /// The reply to `TxnStep::Peek`.
     #[doc(hidden)]
     Peeked(KeySummary),
+}
+
+impl TxnReply {
     /// A router's version of `Standalone` for a message to an entity that it has retried. The
     /// message may have stopped its first coordinator. No node sends this to another.
+    ///
+    /// A new variant would break the programs that match this enum. `No` is free for this purpose,
+    /// because otherwise only a [`TxnStep`] gets it.
     #[doc(hidden)]
-    StandaloneAfterRetry,
+    pub const STANDALONE_AFTER_RETRY: TxnReply = TxnReply::No;
 }
 
 /// What `TxnStep::Peek` reports of a key.
