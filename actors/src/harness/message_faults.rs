@@ -92,6 +92,11 @@ pub(super) fn delivery(
     delivery
 }
 
+pub(super) fn may_drop(rules: &[LinkRule], from: NodeId, to: NodeId) -> bool {
+    let mut of_link = rules.iter().filter(|rule| (rule.from, rule.to) == (from, to));
+    of_link.any(|rule| matches!(rule.action, LinkAction::Drop(_) | LinkAction::DropFirst(1..)))
+}
+
 /// The bytes per second from `from` to `to`, if a rule limits them.
 pub(super) fn bandwidth(rules: &[LinkRule], from: NodeId, to: NodeId) -> Option<u64> {
     let of_link = rules.iter().filter(|rule| (rule.from, rule.to) == (from, to));

@@ -30,7 +30,7 @@
 //! at every message that a node sends.
 //!
 //! Limits of the simulation:
-//! - The network has unlimited bandwidth and buffers, and never corrupts bytes.
+//! - The network has unlimited receive buffers, and never corrupts bytes.
 //! - A node's tasks run in the order of tokio's queues, which is only one of the possible orders.
 //! - Writes to a node's identity file take no time.
 //! - Clients reach a node without a network.
@@ -55,6 +55,7 @@ mod node;
 mod node_faults;
 mod pages;
 mod panics;
+mod partial_frames;
 #[doc(hidden)]
 pub mod pipelines;
 mod placement;

@@ -1,4 +1,4 @@
-//! Simulated network: TCP-like connections that carry whole messages.
+//! Simulated network: TCP-like connections that carry messages.
 //!
 //! The bridge's codec splits the written bytes into hello packets and frames, and each travels
 //! separately. Faults can therefore select message types. Each direction of a connection keeps its
@@ -12,6 +12,7 @@
 //! - A paused node still accepts connections and acknowledges bytes.
 //!
 //! A writer blocks only on a link with a limited bandwidth, while [`UNSENT_BYTES_MAX`] wait there.
+//! Only such a link delivers [partial frames](super::partial_frames).
 //! Receive buffers are unlimited. Bytes are never corrupted; the codec's tests cover that.
 
 #![allow(clippy::indexing_slicing, reason = "pairs of two ends, indexed by 0 and 1 only")]
@@ -21,6 +22,7 @@ use super::{
     invariants::Invariants,
     message_faults::{self, Delivery, LinkRule, Step, Trigger, default_delay},
     message_log::MessageLog,
+    partial_frames::{FramePart, Reassembly, Segmentation},
     planned_faults::Fired,
     rng::Rng,
 };
@@ -62,10 +64,25 @@ enum Segment {
     Syn,
     SynAck,
     Packet(Bytes),
-    /// A message with its stamp.
-    Frame(Bytes, Rc<Message>, u64),
+    Part(FramePart),
+    /// A frame with its number.
+    Frame(u64, Frame),
     Fin,
     Reset,
+}
+
+#[derive(Clone, Debug)]
+struct Frame {
+    bytes: Bytes,
+    message: Rc<Message>,
+    /// The message's stamp.
+    epoch: u64,
+}
+
+/// A complete piece of the written bytes.
+enum Written {
+    Packet(Bytes),
+    Frame(Frame),
 }
 
 #[derive(Debug)]
@@ -98,6 +115,9 @@ pub(super) struct Endpoint {
     pub(super) error: Option<io::ErrorKind>,
     pub(super) waker: Option<Waker>,
     dropped: bool,
+    reassembly: Reassembly,
+    /// The reordered frames that have arrived inside another one.
+    blocked: Vec<Segment>,
 }
 
 /// One direction of a connection. `pipes[i]` carries the bytes that `ends[i]` writes.
@@ -108,6 +128,7 @@ struct Pipe {
     blocked_writer: Option<Waker>,
     /// Transmitted bytes that do not yet form a whole segment.
     partial: BytesMut,
+    segmentation: Segmentation,
     /// The arrival time of the latest in-order segment.
     last_due: u64,
     /// Segments that wait because the link is cut or the receiving host is down.
@@ -369,14 +390,29 @@ impl Wire {
         if let Err(error) = self.transmit(connection, side, &burst) {
             self.break_end(connection, side, error.kind());
         }
+        self.send_part(connection, side);
         self.schedule_transmission(connection, side);
+    }
+
+    /// Sends the transmitted bytes of an incomplete frame, unless a rule may drop that frame.
+    fn send_part(&mut self, connection: u64, side: usize) {
+        let Some(conn) = self.connections.get(&connection) else { return };
+        let (from, to) = (conn.nodes[side], conn.nodes[1 - side]);
+        let is_frame = conn.pipes[side].partial.first_chunk().is_some_and(|first| *first != MAGIC);
+        if is_frame
+            && self.is_up(from, conn.incarnations[side])
+            && !message_faults::may_drop(&self.rules, from, to)
+            && let Some(pipe) = self.connections.get_mut(&connection).map(|it| &mut it.pipes[side])
+            && let Some(part) = pipe.segmentation.part(&pipe.partial)
+        {
+            self.send(connection, side, Segment::Part(part), Delivery::default());
+        }
     }
 
     /// Sends the segments that `bytes` complete.
     fn transmit(&mut self, connection: u64, side: usize, bytes: &[u8]) -> io::Result<()> {
         let Some(conn) = self.connections.get_mut(&connection) else { return Ok(()) };
-        let (node, peer) = (conn.nodes[side], conn.nodes[1 - side]);
-        let incarnation = conn.incarnations[side];
+        let (node, incarnation) = (conn.nodes[side], conn.incarnations[side]);
         conn.pipes[side].partial.extend_from_slice(bytes);
         loop {
             // An injected fault may have crashed the node when it sent the previous message.
@@ -384,28 +420,22 @@ impl Wire {
                 return Ok(());
             }
             let Some(conn) = self.connections.get_mut(&connection) else { return Ok(()) };
-            let Some(segment) = next_segment(&mut conn.pipes[side].partial)? else { return Ok(()) };
-            match segment {
-                Segment::Frame(bytes, message, epoch) => {
-                    self.message(connection, side, bytes, (message, epoch), peer)
+            match next_written(&mut conn.pipes[side].partial)? {
+                Some(Written::Frame(frame)) => self.message(connection, side, frame),
+                Some(Written::Packet(bytes)) => {
+                    self.send(connection, side, Segment::Packet(bytes), Delivery::default())
                 }
-                packet => self.send(connection, side, packet, Delivery::default()),
+                None => return Ok(()),
             }
         }
     }
 
     /// Logs and checks a message, applies the link rules, and sends it.
-    fn message(
-        &mut self,
-        number: u64,
-        side: usize,
-        bytes: Bytes,
-        (message, epoch): (Rc<Message>, u64),
-        to: NodeId,
-    ) {
-        let Some(from) = self.connections.get(&number).map(|conn| conn.nodes[side]) else {
-            return;
-        };
+    fn message(&mut self, number: u64, side: usize, frame: Frame) {
+        let Some(conn) = self.connections.get_mut(&number) else { return };
+        let (from, to) = (conn.nodes[side], conn.nodes[1 - side]);
+        let (position, has_begun) = conn.pipes[side].segmentation.complete();
+        let Frame { bytes, message, epoch } = frame.clone();
         let now = self.now();
         self.traffic.sent += 1;
         let (_, sent) = self.by_type.entry(message.tag()).or_insert((message.name(), (0, 0)));
@@ -421,22 +451,18 @@ impl Wire {
         self.log.message(now, "", from, to, &message, &bytes);
         self.invariants.sent(now, (from, to), (&message, epoch), &self.disks);
         let delivery = message_faults::delivery(&mut self.rules, &mut self.rng, from, to, &message);
-        if delivery.lost {
+        // A rule that starts inside a frame cannot take its first bytes back.
+        if delivery.lost && !has_begun {
             self.traffic.lost += 1;
             self.log.event(now, || format!("lost: {from} → {to} {}", message.name()));
         } else {
             if delivery.twice {
                 self.traffic.doubled += 1;
                 let twin = Delivery { overtakes: true, twice: false, ..delivery };
-                self.send(
-                    number,
-                    side,
-                    Segment::Frame(bytes.clone(), message.clone(), epoch),
-                    twin,
-                );
+                self.send(number, side, Segment::Frame(position, frame.clone()), twin);
             }
             self.traffic.reordered += u64::from(delivery.overtakes);
-            self.send(number, side, Segment::Frame(bytes, message.clone(), epoch), delivery);
+            self.send(number, side, Segment::Frame(position, frame), delivery);
         }
         self.trigger(Step::Sent, from, to, &message);
     }
@@ -573,7 +599,12 @@ impl Wire {
             _ if !self.is_up(to, to_incarnation) => return self.refuse(number, 1 - side),
             _ => {}
         }
-        if let Segment::Frame(bytes, message, epoch) = &segment {
+        if let Segment::Frame(position, Frame { bytes, message, epoch }) = &segment {
+            if let Some(end) = self.end(number, 1 - side)
+                && end.reassembly.blocks(*position)
+            {
+                return end.blocked.push(segment);
+            }
             if self.trigger(Step::Received, to, from, message) {
                 return;
             }
@@ -587,15 +618,20 @@ impl Wire {
                 _ => self.refuse(number, 1 - side),
             };
         }
+        let mut unblocked = Vec::new();
         match segment {
             Segment::SynAck => end.open = true,
             Segment::Fin => end.eof = true,
-            Segment::Packet(bytes) | Segment::Frame(bytes, ..) => {
-                end.inbox.extend_from_slice(&bytes)
+            Segment::Packet(bytes) => end.inbox.extend_from_slice(&bytes),
+            Segment::Part(part) => end.inbox.extend_from_slice(&end.reassembly.part(part)),
+            Segment::Frame(position, frame) => {
+                end.inbox.extend_from_slice(&end.reassembly.complete(position, &frame.bytes));
+                unblocked = std::mem::take(&mut end.blocked);
             }
             Segment::Syn | Segment::Reset => {}
         }
         wake(&mut end.waker);
+        unblocked.into_iter().for_each(|segment| self.arrive(number, side, segment));
     }
 
     fn arrive_syn(&mut self, number: u64, to: NodeId) {
@@ -645,25 +681,22 @@ fn wake(waker: &mut Option<Waker>) {
 }
 
 /// Splits off the first hello packet or frame, if it is complete.
-fn next_segment(written: &mut BytesMut) -> io::Result<Option<Segment>> {
+fn next_written(written: &mut BytesMut) -> io::Result<Option<Written>> {
     let Some(first) = written.first_chunk::<4>() else { return Ok(None) };
     if *first == MAGIC {
         let Some([low, high]) = written.get(4..6) else { return Ok(None) };
         let size = PACKET_HEADER_BYTES + usize::from(u16::from_le_bytes([*low, *high]));
         let complete = written.len() >= size;
-        return Ok(complete.then(|| Segment::Packet(written.split_to(size).freeze())));
+        return Ok(complete.then(|| Written::Packet(written.split_to(size).freeze())));
     }
     let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
     let Some(size) = front_bytes(written).map_err(invalid)? else { return Ok(None) };
     let bytes = written.split_to(size).freeze();
     let decoder = Decoder::new(FRAME_BYTES_MAX);
-    match decoder.decode(&mut BytesMut::from(bytes.as_ref())) {
-        Ok(Some(Decoded::Message(message) | Decoded::Traced(message, _))) => {
-            Ok(Some(Segment::Frame(bytes, Rc::new(message), 0)))
-        }
-        Ok(Some(Decoded::Stamped(message, _, epoch))) => {
-            Ok(Some(Segment::Frame(bytes, Rc::new(message), epoch)))
-        }
-        other => Err(io::Error::new(io::ErrorKind::InvalidData, format!("{other:?}"))),
-    }
+    let (message, epoch) = match decoder.decode(&mut BytesMut::from(bytes.as_ref())) {
+        Ok(Some(Decoded::Message(message) | Decoded::Traced(message, _))) => (message, 0),
+        Ok(Some(Decoded::Stamped(message, _, epoch))) => (message, epoch),
+        other => return Err(io::Error::new(io::ErrorKind::InvalidData, format!("{other:?}"))),
+    };
+    Ok(Some(Written::Frame(Frame { bytes, message: Rc::new(message), epoch })))
 }

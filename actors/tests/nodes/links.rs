@@ -174,6 +174,21 @@ fn a_sudden_queue_neither_changes_a_chain_nor_repeats_its_writes() -> Result<(),
     link_scenes::a_burst_fills_one_link_of_the_chains(config(Replication::Chain))
 }
 
+/// The value fits into the sender's socket buffer, so only its receiver can notice the queue.
+#[test]
+fn the_receiver_of_a_slow_frame_reports_its_queue() -> Result<(), Failure> {
+    let mut t = three_nodes(config(Replication::Chain));
+    let reports = |t: &Sim| t.traffic_by_type().get("QueueDelay").map_or(0, |(count, _)| *count);
+    for to in [NEAR, FAR] {
+        t.link(HOME, to).bandwidth(31_250).duplicate(0.5).reorder();
+    }
+    let writers = start_writers(&mut t, 1, 20_000)?;
+    t.advance(ms(3_000))?;
+    assert!(writers.written.get() > 0 && writers.failed.get() == 0);
+    assert!(reports(&t) > 0);
+    Ok(())
+}
+
 #[test]
 fn a_peer_is_told_of_dropped_accepts_once_its_link_has_room() -> Result<(), Failure> {
     let mut t = three_nodes(config(Replication::Quorum));

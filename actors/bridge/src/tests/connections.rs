@@ -339,7 +339,6 @@ fn peer_that_does_not_read_costs_a_bounded_buffer_and_is_disconnected() {
     });
 }
 
-/// The simulated network delivers whole frames, so only this test covers the receiving end.
 #[test]
 fn both_ends_notice_a_saturated_link_and_neither_a_quick_one() {
     for (round_trip, is_saturated) in [(Duration::ZERO, false), (Duration::from_millis(10), true)] {
