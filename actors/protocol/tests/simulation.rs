@@ -180,7 +180,7 @@ macro_rules! controls {
 
 controls! {
     control_a_quorum_of_one: Quorum Majority 0,
-    control_a_read_answers_without_write_back: Quorum WriteBack 298,
+    control_a_read_answers_without_write_back: Quorum WriteBack 192,
     control_no_exactly_once_record: Quorum ExactlyOnce 0,
     control_a_volatile_ceiling: Quorum DurableCeiling 2,
     control_an_answer_before_the_sync: Quorum AnswerAfterSync 57,
@@ -190,7 +190,7 @@ controls! {
     control_a_learner_votes_immediately: Quorum LearnerSilent 6,
     control_votes_from_a_lost_store_count: Quorum LostVotesDropped 365,
     control_unknown_reported_as_not_applied: Quorum HonestUnknown 11,
-    control_chain_a_tail_answers_without_confirming: Chain TailConfirms 902,
+    control_chain_a_tail_answers_without_confirming: Chain TailConfirms 769,
     control_chain_suspicion_alone_removes_a_member: Chain RegisterDecides 4,
     control_chain_an_old_epoch_is_accepted: Chain OldEpochRefused 357,
     control_chain_a_new_head_drops_writes_in_flight: Chain HeadKeeps 4,
@@ -205,7 +205,7 @@ controls! {
 /// with the `installs` invariant ignored.
 #[test]
 fn installing_any_newer_record_loses_chosen_or_observed_data() {
-    let violation = caught(Rule::InstallChosen, Strategy::Quorum, 20, &["installs"]);
+    let violation = caught(Rule::InstallChosen, Strategy::Quorum, 13, &["installs"]);
     assert!(["chosen", "linearizability"].contains(&violation.rule), "{violation:?}");
 }
 
@@ -214,7 +214,7 @@ fn installing_any_newer_record_loses_chosen_or_observed_data() {
 #[test]
 fn control_results_dropped_without_making_their_requests_stale() {
     let inner = &["stamps", "chosen", "installs", "counts"];
-    let violation = caught(Rule::FinishedIsStale, Strategy::Quorum, 25, inner);
+    let violation = caught(Rule::FinishedIsStale, Strategy::Quorum, 12, inner);
     assert_eq!(violation.rule, "linearizability", "{violation:?}");
 }
 
