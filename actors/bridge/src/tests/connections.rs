@@ -365,6 +365,30 @@ fn both_ends_notice_a_saturated_link_and_neither_a_quick_one() {
 }
 
 #[test]
+fn a_new_connection_does_not_inherit_the_saturation_of_the_lost_one() {
+    run(async {
+        tokio::time::pause();
+        let net = MemoryNet::default();
+        net.set_round_trip(Duration::from_millis(10));
+        let (_two, at_two) = start(&net, &settings(2)).await;
+        let (one, _) = start(&net, &settings(1)).await;
+        connected(&one, TWO).await;
+        // The loss of a younger connection would drop the queue.
+        tokio::time::advance(Duration::from_secs(1)).await;
+        let large = |byte| Prepare { key: vec![byte; 200_000].into(), ballot: Default::default() };
+        one.send(TWO, &large(1).into(), Cause::NONE);
+        until(|| one.sender().take_saturated() == [TWO]).await;
+        // This message waits for the next connection, so the queue is never empty.
+        one.send(TWO, &large(2).into(), Cause::NONE);
+        net.set_round_trip(Duration::ZERO);
+        net.cut();
+        until(|| !at_two.received().is_empty()).await;
+        assert!(at_two.received() == [(ONE, large(2).into())], "the first message is lost");
+        assert_eq!(one.sender().take_saturated(), []);
+    });
+}
+
+#[test]
 fn a_large_message_is_delivered_despite_smaller_limits() {
     run(async {
         let net = MemoryNet::default();
