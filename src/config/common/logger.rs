@@ -106,6 +106,8 @@ fn filter(level: LevelFilter, directives: Option<&str>) -> Builder {
         // Libraries are noisy at info, so only this project and the program itself log below warn.
         builder.filter_level(level.min(LevelFilter::Warn)).filter_module("simpledynamo", level);
         builder.filter_module(&program_name::get().replace('-', "_"), level);
+        // With many processors, lsm-tree warns that filters may not fit its cache. The engine pins them.
+        builder.filter_module("lsm_tree::tree", level.min(LevelFilter::Error));
     }
     builder.parse_filters(directives);
     builder
@@ -187,6 +189,14 @@ mod tests {
         assert_eq!(levels("error"), [Some(Error); 2]);
         assert_eq!(levels("flow=off, debug/pattern"), [Some(Debug); 2]);
         assert_eq!(levels("off"), [None; 2]);
+    }
+
+    #[test]
+    fn the_warning_of_the_engine_about_its_cache_is_hidden() {
+        let logger = filter(LevelFilter::Info, None).build();
+        let metadata = |level| Metadata::builder().target("lsm_tree::tree").level(level).build();
+        assert!(!logger.enabled(&metadata(Warn)));
+        assert!(logger.enabled(&metadata(Error)));
     }
 
     #[test]
