@@ -19,7 +19,7 @@ jobs:
     timeout-minutes: 90
     env:
       # A newer Rust has new lints, which would fail a commit that has changed nothing.
-      RUSTUP_TOOLCHAIN: 1.95.0
+      RUSTUP_TOOLCHAIN: 1.100.1
     steps:
       - uses: actions/checkout@v5
         with:

@@ -143,7 +143,7 @@ impl RemoteCluster {
 
     async fn scan(&self, prefix: &str, cursor: u64) -> Result<KeysAndCursor, Failure> {
         let literal = prefix.bytes().flat_map(|byte| [b'\\', byte]);
-        let pattern: Vec<u8> = literal.chain([b'*']).collect();
+        let pattern: Vec<u8> = literal.chain(*b"*").collect();
         let (cursor, rows) = (cursor.to_string(), SCAN_ROWS.to_string());
         let args = [b"SCAN", cursor.as_bytes(), b"MATCH", &pattern, b"COUNT", rows.as_bytes()];
         let reply = self.call(&args, true).await?;

@@ -286,7 +286,7 @@ impl CopyCounts {
     /// Prints progress: every second on a terminal, otherwise at growing intervals. Never returns.
     pub(crate) async fn report_progress(&self) {
         let mut next = 1;
-        for second in 1_u64.. {
+        for second in 1..=u64::MAX {
             sleep(Duration::from_secs(1)).await;
             let text = self.progress();
             out::progress(&text);

@@ -327,7 +327,6 @@ impl Joining {
     ///
     /// # Panics
     /// If it is called inside an async runtime.
-    #[must_use]
     pub fn main(self) -> ExitCode {
         program_name::adopt();
         match run(self) {

@@ -43,7 +43,6 @@ impl Failure {
         }
     }
 
-    #[must_use]
     pub(crate) fn code(&self) -> ExitCode {
         ExitCode::from(self.code)
     }

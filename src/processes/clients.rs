@@ -87,7 +87,7 @@ impl ClientsState {
     fn end(&self, index: usize, outcome: &Outcome) {
         let now = self.now();
         if let Some(operation) = self.operations.borrow_mut().get_mut(index) {
-            operation.returned = Some(now).filter(|_| *outcome != Outcome::Unknown);
+            operation.returned = (*outcome != Outcome::Unknown).then_some(now);
             operation.outcome = outcome.clone();
         }
     }

@@ -464,7 +464,7 @@ mod tests {
             panic!("both support the newest version");
         };
         change(&mut offer, &mut past, &mut proof);
-        let theirs = Some(claim).filter(|_| offer.version >= VERSION_CLAIMS);
+        let theirs = (offer.version >= VERSION_CLAIMS).then_some(claim);
         let (own, listener) = dialing.answer(&offer, past, Claims { theirs, ..CLAIMS }, &proof)?;
         let (dialed, connection) = offering.check(Some(CLAIM), &own)?;
         assert_eq!(connection, 9);

@@ -276,7 +276,7 @@ impl Cluster for Sim {
             self.advance(ms(5))?;
             outcome = self.ask_key(node, key.clone(), command.clone())?;
         }
-        let returned = Some(self.world.now()).filter(|_| outcome != Outcome::Unknown);
+        let returned = (outcome != Outcome::Unknown).then(|| self.world.now());
         let recorded = outcome.clone();
         self.world.clients.targets.push(node);
         let done = Operation {

@@ -51,7 +51,7 @@ impl DiskWaits {
     fn note(&self, waited: Duration) {
         let waited = u64::try_from(waited.as_micros()).unwrap_or(u64::MAX);
         // `Err`: the level stays the same.
-        let _ = self.micros.fetch_update(Relaxed, Relaxed, |level| {
+        let _ = self.micros.try_update(Relaxed, Relaxed, |level| {
             let next = level.saturating_add(waited).saturating_sub(HANDOFF_MICROS);
             Some(next.min(CAPACITY_MICROS)).filter(|next| *next != level)
         });

@@ -452,7 +452,7 @@ mod tests {
     fn keys_around_the_engine_limit_round_trip() {
         let mut seen = std::collections::BTreeSet::new();
         for length in (WHOLE_KEY_BYTES_MAX - 2)..=KEY_BYTES_MAX {
-            for last in [b'a', b'b'] {
+            for last in *b"ab" {
                 let mut key = vec![b'a'; length];
                 *key.last_mut().unwrap() = last;
                 check_key(&key).unwrap();

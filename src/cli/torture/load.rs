@@ -132,7 +132,7 @@ impl LoadClient {
         let coordinator = shared.coordinator(&key);
         shared.stats.borrow_mut().operation(coordinator, &outcome, began.elapsed(), disturbed);
         self.handle_error(&outcome, error, !command.is_read(), (before, began));
-        let returned = Some(at).filter(|_| outcome != Outcome::Unknown);
+        let returned = (outcome != Outcome::Unknown).then_some(at);
         Operation { client: self.asker.id, key, command, call, returned, outcome }
     }
 

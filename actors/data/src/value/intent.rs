@@ -213,7 +213,7 @@ impl LockedKey {
     #[must_use]
     pub fn listed_expiry(&self) -> Option<WallMillis> {
         match (self.datum.value(), self.conflict(true)) {
-            (None, _) => Some(LOCKED_ABSENT).filter(|_| !self.is_free()),
+            (None, _) => (!self.is_free()).then_some(LOCKED_ABSENT),
             (Some(_), Some(_)) => Some(LOCKED_PRESENT),
             (Some(_), None) => {
                 self.datum.listed().0.or((!self.is_free()).then_some(LOCKED_PRESENT))

@@ -256,7 +256,7 @@ impl RangeChain {
     pub(super) fn late_members(&self, core: &Core, now: Time) -> impl Iterator<Item = NodeId> {
         let present = match &self.survey {
             SurveyState::Collecting { began, present, .. } => {
-                Some(present).filter(|_| now.since(*began) >= self.survey_timeout(core) / 2)
+                (now.since(*began) >= self.survey_timeout(core) / 2).then_some(present)
             }
             SurveyState::Idle | SurveyState::Changing => None,
         };

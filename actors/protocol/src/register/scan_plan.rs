@@ -136,7 +136,7 @@ mod tests {
     use super::*;
     use crate::ring::NodeId;
 
-    const ALL: &[RangeInclusive<u64>] = &[0..=u64::MAX];
+    const ALL: &[RangeInclusive<u64>] = &[RangeInclusive::new(0, u64::MAX)];
 
     fn ring() -> Ring {
         let mut map = Ring::new([1, 2, 3].map(NodeId), 3).map().successor();

@@ -74,7 +74,8 @@ fn drive<T>(
     loop {
         woken.0.store(false, Relaxed);
         if let Poll::Ready(end) = function.as_mut().poll(&mut Context::from_waker(&waker)) {
-            return Ok(Some(end).filter(|_| !cx.replay.borrow().is_over()));
+            let is_over = cx.replay.borrow().is_over();
+            return Ok((!is_over).then_some(end));
         }
         if woken.0.load(Relaxed) {
             self_wakes += 1;

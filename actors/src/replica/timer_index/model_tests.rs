@@ -212,7 +212,7 @@ impl Trial {
             0..35 => {
                 for _ in 0..self.below(8) {
                     let key = self.any_key();
-                    let at = Some(self.any_time()).filter(|_| self.below(5) > 0);
+                    let at = (self.below(5) > 0).then(|| self.any_time());
                     self.commit(&key, at);
                 }
             }
@@ -224,7 +224,7 @@ impl Trial {
             35..55 => {
                 let kind = KINDS[self.below(4) as usize];
                 for _ in 0..self.below(6) {
-                    let next = Some(self.any_time()).filter(|_| self.below(2) == 0);
+                    let next = (self.below(2) == 0).then(|| self.any_time());
                     self.fire(kind, next);
                 }
             }

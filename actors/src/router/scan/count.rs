@@ -96,7 +96,8 @@ impl Recount {
                     return None;
                 }
                 let page = ScanPage { from, rows: PAGE_ROWS };
-                let page = self.scan.send(ScanPageWithin { page, scope: vec![first..=last] });
+                let page =
+                    self.scan.send(ScanPageWithin { page, scope: Vec::from([first..=last]) });
                 let Ok(Ok(Ok(Page { keys, next }))) = timeout_at(self.ends, page).await else {
                     return None;
                 };

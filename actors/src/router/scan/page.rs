@@ -18,7 +18,7 @@ impl Handler<ScanPage> for Scan {
     type Result = ResponseFuture<Result<Page, Reason>>;
 
     fn handle(&mut self, page: ScanPage, ctx: &mut Context<Self>) -> Self::Result {
-        self.handle(ScanPageWithin { page, scope: vec![0..=u64::MAX] }, ctx)
+        self.handle(ScanPageWithin { page, scope: Vec::from([0..=u64::MAX]) }, ctx)
     }
 }
 

@@ -12,7 +12,7 @@
 //! A torn end is truncated here. If a commit log exists, the last journal is also truncated at any
 //! damaged batch, because a power cut can keep any part of a large batch.
 //!
-//! Format (fjall 3.1.13, pinned), little-endian: batch = start, items, end; start = 1, count u32,
+//! Format (fjall 3.1.14, pinned), little-endian: batch = start, items, end; start = 1, count u32,
 //! sequence u64; item = 2, type u8, compression u8, keyspace u64, key length u16, value length u32,
 //! stored length u32, key, value; end = 3, checksum u64, `FJL` 3; clear = 4, keyspace u64.
 //!

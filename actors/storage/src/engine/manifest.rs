@@ -57,7 +57,7 @@ fn encode(version: &Version) -> io::Result<Vec<u8>> {
     let mut archive = sfa::Writer::from_writer(Cursor::new(Vec::new()));
     for (name, content) in [
         ("format_version", &[3][..]),
-        ("crate_version", b"3.1.10"),
+        ("crate_version", b"3.1.14"),
         ("tree_type", &[0]),
         ("level_count", &[LEVELS]),
         ("filter_hash_type", &[0]),

@@ -200,9 +200,7 @@ fn keys_of_every_allowed_length_stay_distinct() {
         let lengths = [1, 255, 65_494, 65_524, 65_525, 65_526, 65_535, KEY_BYTES_MAX];
         let all: Vec<Vec<u8>> = lengths
             .iter()
-            .flat_map(|length| {
-                [b'a', b'b'].map(|last| [&vec![b'a'; length - 1][..], &[last]].concat())
-            })
+            .flat_map(|length| b"ab".map(|last| [&vec![b'a'; length - 1][..], &[last]].concat()))
             .collect();
         for (version, key) in (0..).zip(&all) {
             store.commit(&[put(key, version)], Durability::Os).unwrap();

@@ -114,7 +114,7 @@ fn commits_wait_for_an_engine_that_is_behind_and_none_is_lost() {
 fn writer_that_is_killed() {
     let Ok(dir) = std::env::var(WRITER_DIR) else { return };
     let store = EngineStore::open(Path::new(&dir)).unwrap();
-    for version in store.meta().unwrap().ceiling + 1.. {
+    for version in store.meta().unwrap().ceiling + 1..=u64::MAX {
         let keys = (0..8).map(|i| put(&format!("key {}", (version * 8 + i) % 512), version));
         let batch: Vec<_> = keys.chain([Write::Ceiling(version)]).collect();
         let durability = if version % 2 == 0 { Durability::Sync } else { Durability::Os };

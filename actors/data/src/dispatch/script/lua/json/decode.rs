@@ -249,7 +249,7 @@ impl<'a> JsonReader<'a> {
 /// Parses a leading `\uXXXX`, or a surrogate pair of two. Returns the character and the length.
 fn unicode_escape(text: &[u8]) -> Option<(char, usize)> {
     const ESCAPE_BYTES: usize = 6;
-    let units = text.chunks_exact(ESCAPE_BYTES).map_while(|escape| {
+    let units = text.as_chunks::<ESCAPE_BYTES>().0.iter().map_while(|escape| {
         let mut digits = escape.strip_prefix(b"\\u")?.iter();
         digits.try_fold(0, |unit, digit| Some(unit << 4 | char::from(*digit).to_digit(16)? as u16))
     });
