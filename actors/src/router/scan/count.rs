@@ -12,6 +12,7 @@ use simpledynamo_protocol::{
     register::counts::{self, KeyCounts},
     ring::{RangeId, Ring},
 };
+use std::ops::RangeInclusive;
 use tokio::time::{Instant, timeout_at};
 
 /// The most keys that one count lists. Under steady writes some counters always differ.
@@ -96,8 +97,9 @@ impl Recount {
                     return None;
                 }
                 let page = ScanPage { from, rows: PAGE_ROWS };
-                let page =
-                    self.scan.send(ScanPageWithin { page, scope: Vec::from([first..=last]) });
+                let page = self
+                    .scan
+                    .send(ScanPageWithin { page, scope: vec![RangeInclusive::new(first, last)] });
                 let Ok(Ok(Ok(Page { keys, next }))) = timeout_at(self.ends, page).await else {
                     return None;
                 };

@@ -13,12 +13,13 @@ use simpledynamo_protocol::{
     register::scan_plan::{PagePart, PagePlan, RowSpacing},
     time::WallMillis,
 };
+use std::ops::RangeInclusive;
 
 impl Handler<ScanPage> for Scan {
     type Result = ResponseFuture<Result<Page, Reason>>;
 
     fn handle(&mut self, page: ScanPage, ctx: &mut Context<Self>) -> Self::Result {
-        self.handle(ScanPageWithin { page, scope: Vec::from([0..=u64::MAX]) }, ctx)
+        self.handle(ScanPageWithin { page, scope: vec![RangeInclusive::new(0, u64::MAX)] }, ctx)
     }
 }
 
