@@ -100,9 +100,13 @@ skip() {
     echo "skipped: $2" >"$logs/$1.skipped"
 }
 
-# Debian's packages for all other parts, in one go
+# Debian's packages for all other parts, in one go, and the version of Node.js
 part_packages() {
     local missing=() as_root=()
+    node --eval 'process.exit(parseInt(process.versions.node) >= 26 ? 0 : 1)' || {
+        echo "the checks need Node.js 26 or newer on the path, with npm" >&2
+        return 1
+    }
     command -v redis-cli >/dev/null || missing+=(redis-tools)
     command -v redis-server >/dev/null || missing+=(redis-server)
     command -v chromium >/dev/null || missing+=(chromium fonts-dejavu-core)
@@ -110,7 +114,6 @@ part_packages() {
     command -v openssl >/dev/null || missing+=(openssl)
     command -v curl >/dev/null || missing+=(curl)
     command -v ip >/dev/null || missing+=(iproute2)
-    command -v npm >/dev/null || missing+=(nodejs npm)
     [ -x /bin/kill ] || missing+=(procps)
     python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
     [ "$(id -u)" = 0 ] || as_root=(sudo)

@@ -6,7 +6,6 @@ Restate contacts its makers at every start, so a server may start only in a netw
 import json
 import pathlib
 import platform
-import shutil
 import subprocess
 import sys
 
@@ -15,18 +14,13 @@ from ring import free_ports
 from turns import Process, Processes, accepts_post
 
 VERSION = "1.8.1"
-SDK_VERSION = "1.17.2"
-NODE_JS_MIN = 22
+SDK_VERSION = "1.18.4"
+NODE_JS_MIN = 26
 # The package without a platform in its name reports each installation to Restate's makers.
 SERVER_PACKAGE = "@restatedev/restate-server-linux-" + ("arm64" if platform.machine() == "aarch64" else "x64")
 HERE = pathlib.Path(__file__).resolve().parent
 INSTALLED = HERE.parents[1] / f"target/tools/restate-{VERSION}-{SDK_VERSION}"
 MODULES = INSTALLED / "node_modules"
-CONDA_NODE_JS = INSTALLED / "conda/bin/node"
-
-
-def node_js() -> str:
-    return str(CONDA_NODE_JS) if CONDA_NODE_JS.exists() else "node"
 
 
 def install() -> None:
@@ -36,11 +30,8 @@ def install() -> None:
         packages = [f"{SERVER_PACKAGE}@{VERSION}", f"@restatedev/restate-sdk@{SDK_VERSION}"]
         npm = ["npm", "install", "--ignore-scripts", "--no-audit", "--no-fund", "--loglevel=error"]
         subprocess.run([*npm, "--prefix", str(INSTALLED), *packages], stdout=sys.stderr, check=True)
-    if int(subprocess.check_output([node_js(), "--print", "parseInt(process.versions.node)"])) < NODE_JS_MIN:
-        if not shutil.which("micromamba"):
-            raise OSError(f"its SDK needs Node.js {NODE_JS_MIN}, or micromamba to install that")
-        micromamba = ["micromamba", "create", "--quiet", "--yes", "--prefix", str(CONDA_NODE_JS.parents[1])]
-        subprocess.run([*micromamba, "-c", "conda-forge", f"nodejs>={NODE_JS_MIN}"], stdout=sys.stderr, check=True)
+    if int(subprocess.check_output(["node", "--print", "parseInt(process.versions.node)"])) < NODE_JS_MIN:
+        raise OSError(f"its handlers need Node.js {NODE_JS_MIN}")
 
 
 def listener(port: int) -> str:
@@ -96,7 +87,7 @@ def start_restate(processes: Processes, count: int) -> dict[int, Process]:
         config.write_text(configuration(index, peer_ports, admin_ports[index], ingress_port))
         servers[ingress_port] = start_server(processes, config)
     environment = {"NODE_PATH": str(MODULES), "NODE_ENV": "production", "RESTATE_LOGGING": "ERROR"}
-    processes.start(node_js(), HERE / "restate-service.cjs", service_port, **environment)
+    processes.start("node", HERE / "restate-service.cjs", service_port, **environment)
     service = {"uri": f"http://127.0.0.1:{service_port}"}
     processes.wait_until("Restate has the handlers", lambda: accepts_post(admin_ports[0], "/deployments", service))
     return servers

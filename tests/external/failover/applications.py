@@ -28,7 +28,7 @@ LIBRARIES = {
     "django-redis": ("python", ["Python", "django-redis"], ["redis==8.2.1", "django-redis==7.0.0"]),
     "Celery": ("python", ["Python", "Celery"], ["redis==8.2.1", "celery[redis]==5.7.0"]),
     "ioredis": ("js", ["Node.js", "ioredis"], ["ioredis@6.2.0"]),
-    "BullMQ": ("js", ["Node.js", "ioredis", "BullMQ"], ["ioredis@6.2.0", "bullmq@6.9.0"]),
+    "BullMQ": ("js", ["Node.js", "ioredis", "BullMQ"], ["ioredis@6.2.0", "bullmq@6.9.14"]),
     "node-redis": ("js", ["Node.js", "node-redis"], ["redis@6.4.0"]),
     "redis-client": ("ruby", ["redis-client"], ["ruby-redis-client"]),
     "go-redis": (

@@ -40,7 +40,7 @@ class Writers:
 
 
 async def trial(it, keys, rate, is_busy):
-    packages = ["ioredis@6.2.0", "bullmq@6.9.0"]
+    packages = ["ioredis@6.2.0", "bullmq@6.9.14"]
     options = ["--prefix", TOOLS, "--no-audit", "--ignore-scripts", "--prefer-offline"]
     await (await it.spawn("npm", "install", *options, *packages)).ends(0)
     expire = f"for n = 0, {keys - 1}, 10 do redis.call('expire', 'key:' .. n, 86400) end"

@@ -8,7 +8,7 @@ from pathlib import Path
 from nodes import PATIENCE, Cluster, until
 
 JOBS = 100_000
-PACKAGES = ["bullmq@6.9.0", "ioredis@6.2.0"]
+PACKAGES = ["bullmq@6.9.14", "ioredis@6.2.0"]
 
 
 async def disturb(cluster: Cluster) -> None:
