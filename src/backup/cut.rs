@@ -208,14 +208,17 @@ impl<'a> ClusterSnapshot<'a> {
         request: &SnapshotRequest,
         limit: Duration,
     ) -> Result<SnapshotReply, CallError> {
-        let invalid = |error| CallError::Unreachable(io::Error::other(error));
-        let request = postcard::to_allocvec(request).map_err(invalid)?;
+        let invalid = |text: &str| CallError::Unreachable(io::Error::other(text));
+        let request =
+            postcard::to_vec(request).map_err(|_| invalid("the request cannot be encoded"))?;
         // A node accepts an argument of this length whatever its limits are.
         let command =
             [&b"DYNAMO"[..], b"SNAPSHOT"].into_iter().chain(request.chunks(KEY_BYTES_MAX));
         let reply = self.exchange(node, &Vec::from_iter(command), limit).await;
         match reply.map_err(CallError::Unreachable)? {
-            Reply::Bulk(Some(bytes)) => postcard::from_bytes(&bytes).map_err(invalid),
+            Reply::Bulk(Some(bytes)) => {
+                postcard::from_bytes(&bytes).map_err(|_| invalid("its reply is malformed"))
+            }
             Reply::Error(text) => Err(CallError::Refused(text)),
             other => Err(CallError::Refused(super::replicas::unexpected(&other).to_string())),
         }

@@ -70,8 +70,7 @@ impl LargeKeyReader<'_, '_> {
     /// Requests pages, which also renews the pin of the root.
     async fn request(&mut self, names: &[PageName]) -> Result<Reply, Failure> {
         let age = self.read_at.elapsed().as_millis().to_string();
-        let names =
-            postcard::to_allocvec(names).map_err(|it| unreadable(self.key, &it.to_string()));
+        let names = postcard::to_vec(names).map_err(|it| unreadable(self.key, &it.to_string()));
         self.call(b"PAGES", &[age.as_bytes(), &names?]).await
     }
 }

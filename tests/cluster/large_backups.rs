@@ -132,7 +132,7 @@ fn page_request(
     let key = key.as_bytes().to_vec();
     let root = client.call(&[b"DYNAMO", b"ROOT", &key, b"0"]).remove(0);
     let root: Datum = postcard::from_bytes(&root).unwrap();
-    let names = postcard::to_allocvec(&[root.root().unwrap().trees[0].pages()[0].0][..]).unwrap();
+    let names = postcard::to_vec(&[root.root().unwrap().trees[0].pages()[0].0][..]).unwrap();
     move |client| client.call(&[b"DYNAMO", b"PAGES", &key, b"0", b"0", &names]) != [b"$-1"]
 }
 

@@ -246,7 +246,7 @@ async fn write_packet<S: AsyncWrite + Unpin>(
     stream: &mut S,
     packet: &Packet,
 ) -> Result<(), HandshakeError> {
-    let body = postcard::to_stdvec(packet).map_err(|_| HandshakeError::Unreadable)?;
+    let body = postcard::to_vec(packet).map_err(|_| HandshakeError::Unreadable)?;
     let length = u16::try_from(body.len()).map_err(|_| HandshakeError::TooLong(body.len()))?;
     let mut bytes = Vec::with_capacity(PACKET_HEADER_BYTES + body.len());
     bytes.extend_from_slice(&MAGIC);

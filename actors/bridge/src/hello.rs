@@ -243,15 +243,15 @@ impl ProofKey {
     fn transcript(&self, role: Role, transcript: &Transcript) -> Option<Hmac<Sha256>> {
         let mut mac = Hmac::<Sha256>::new_from_slice(&self.0).ok()?;
         mac.update(role.label());
-        mac.update(&postcard::to_stdvec(&transcript.hello).ok()?);
-        mac.update(&postcard::to_stdvec(&transcript.offer).ok()?);
+        mac.update(&postcard::to_vec(&transcript.hello).ok()?);
+        mac.update(&postcard::to_vec(&transcript.offer).ok()?);
         if transcript.offer.version >= VERSION_PAST {
-            mac.update(&postcard::to_stdvec(&transcript.past).ok()?);
+            mac.update(&postcard::to_vec(&transcript.past).ok()?);
         }
         if transcript.offer.version >= VERSION_CLAIMS {
-            mac.update(&postcard::to_stdvec(&transcript.claim).ok()?);
+            mac.update(&postcard::to_vec(&transcript.claim).ok()?);
             if let Role::Dialer(claim) = role {
-                mac.update(&postcard::to_stdvec(&claim).ok()?);
+                mac.update(&postcard::to_vec(&claim).ok()?);
             }
         }
         Some(mac)

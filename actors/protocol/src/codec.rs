@@ -171,7 +171,7 @@ mod tests {
         for number in edges.chain((0..6_400).map(|n| splitmix::nth(7, n) >> (n % 64))) {
             let mut bytes = Vec::new();
             number.put(&mut bytes);
-            assert_eq!(bytes, postcard::to_allocvec(&number).unwrap());
+            assert_eq!(bytes, postcard::to_vec(&number).unwrap());
             assert_eq!(u64::take(&mut &bytes[..]), Some(number));
             assert_eq!(u32::take(&mut &bytes[..]), u32::try_from(number).ok());
             assert_eq!(u64::take(&mut &bytes[..bytes.len() - 1]), None);

@@ -7,7 +7,11 @@
 //! one then prepares, and the entry holds a superseded ballot. That is safe because entries are
 //! moved, never copied: no two coordinators write under one ballot.
 
-use quick_cache::{Weighter, unsync::Cache};
+use foldhash::fast::SeedableRandomState;
+use quick_cache::{
+    Weighter,
+    unsync::{Cache, DefaultLifecycle},
+};
 use simpledynamo_protocol::{
     record::{Key, Record},
     register::proposer::CachedState,
@@ -51,13 +55,21 @@ impl Weighter<Key, Entry> for ProposerWeight {
 }
 
 /// An approximate LRU cache of [`CachedState`].
-pub(crate) struct ProposerCache(Cache<Key, Entry, ProposerWeight>);
+pub(crate) struct ProposerCache(Cache<Key, Entry, ProposerWeight, SeedableRandomState>);
 
 impl ProposerCache {
+    /// The hashes affect the order of eviction, so a simulation needs fixed ones. All others are
+    /// random, so that clients cannot choose colliding keys.
     #[must_use]
-    pub(crate) fn new(bytes: usize) -> ProposerCache {
-        let items = bytes / (2 * ENTRY_BYTES);
-        ProposerCache(Cache::with_weighter(items, bytes as u64, ProposerWeight))
+    pub(crate) fn new(bytes: usize, is_simulated: bool) -> ProposerCache {
+        let hasher =
+            if is_simulated { SeedableRandomState::fixed() } else { SeedableRandomState::random() };
+        ProposerCache(Cache::with(
+            bytes as u64,
+            ProposerWeight,
+            hasher,
+            DefaultLifecycle::default(),
+        ))
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -90,5 +102,32 @@ impl ProposerCache {
             .filter(|(_, entry)| entry.since == since)
             .map(|(_, entry)| entry.cached)
             .unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use simpledynamo_protocol::record::ballot::Ballot;
+
+    /// Uses 400 keys in a cache for 100, and returns the steps that have found their key.
+    fn hits() -> Vec<u64> {
+        let mut cache = ProposerCache::new(100 * ENTRY_BYTES, true);
+        let mut state = 1_u64;
+        let is_hit = |_: &u64| {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            let key = Key::from(format!("key {}", (state >> 33) % 400).as_str());
+            let was_cached = cache.take(&key, 0).owned.is_some();
+            cache.put(key, CachedState { owned: Some(Ballot::ZERO), ..Default::default() }, 0);
+            was_cached
+        };
+        (0..10_000).filter(is_hit).collect()
+    }
+
+    #[test]
+    fn each_run_of_a_simulation_evicts_the_same_entries() {
+        let first = hits();
+        assert!((1..5_000).contains(&first.len()), "the cache must both keep and evict entries");
+        assert!(first == hits(), "the runs differ");
     }
 }

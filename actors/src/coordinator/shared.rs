@@ -1,7 +1,7 @@
 //! State that a router shares with its coordinators.
 
 use crate::{
-    common::{memory::MemoryMeters, metrics::Gauge, shards::ShardIndex},
+    common::{context::NodeContext, metrics::Gauge, shards::ShardIndex},
     coordinator::cache::ProposerCache,
     settings::{ReadMode, Settings},
 };
@@ -62,10 +62,10 @@ pub(crate) struct CoordinatorShared {
 impl CoordinatorShared {
     pub(crate) fn new(
         settings: &Settings,
-        incarnation: u64,
+        node: &NodeContext,
         shard_index: ShardIndex,
-        meters: &MemoryMeters,
     ) -> CoordinatorShared {
+        let (incarnation, meters) = (node.incarnation, &node.metrics.memory);
         let config = Config {
             me: settings.me,
             replicas: Vec::new(),
@@ -86,7 +86,7 @@ impl CoordinatorShared {
             next_rpc: Cell::new(RpcId { incarnation, caller, n: 0 }),
             reads: settings.reads,
             routers: shard_index.of as u64,
-            cache: RefCell::new(ProposerCache::new(cache_bytes)),
+            cache: RefCell::new(ProposerCache::new(cache_bytes, !node.has_threads)),
             cache_gauge: meters.add_gauge("proposer_cache", cache_bytes),
             idle_bytes: Cell::new(0),
             idle_bytes_max,

@@ -127,8 +127,8 @@ mod tests {
     #[test]
     fn each_form_of_a_body_is_readable() {
         use DeliveryKind::{Answer, Send};
-        let answer = postcard::to_stdvec(&("b", card("x"), Err::<(), _>("no"))).unwrap();
-        let published = postcard::to_stdvec(&(Ok::<_, ()>("[7]"), "t", "a", 5_u64)).unwrap();
+        let answer = postcard::to_vec(&("b", card("x"), Err::<(), _>("no"))).unwrap();
+        let published = postcard::to_vec(&(Ok::<_, ()>("[7]"), "t", "a", 5_u64)).unwrap();
         let answered = r#"{"from": "b", "message": {"owner": "x"}, "reply": {"Err": "no"}}"#;
         let ended = answer_body(b"@job/@j/1", JobEnd::Succeeded, &card("x"), 1);
         for (kind, to, body, text) in [

@@ -172,8 +172,7 @@ impl Router {
         let limits = &mut settings.limits;
         limits.requests = limits.requests.div_ceil(shard_index.of);
         let (deps, coordinators) = (Rc::new(deps), limits.coordinators.div_ceil(shard_index.of));
-        let meters = &deps.node.metrics.memory;
-        let shared = CoordinatorShared::new(&settings, incarnation, shard_index, meters);
+        let shared = CoordinatorShared::new(&settings, &deps.node, shard_index);
         shared.ring.replace(routing.ring().clone());
         Router {
             me: settings.me,

@@ -31,8 +31,8 @@ pub(super) fn row_range(name: &[u8]) -> (Vec<u8>, Vec<u8>) {
 }
 
 pub(super) fn encode<T: Serialize>(row_key: &[u8], content: &T) -> Result<Vec<u8>, Damage> {
-    let value = vec![FORMAT_CHAIN, 0, 0, 0, 0];
-    let value = postcard::to_extend(content, value).map_err(|_| "the row cannot be encoded")?;
+    let mut value = vec![FORMAT_CHAIN, 0, 0, 0, 0];
+    postcard::to_extend(content, &mut value).map_err(|_| "the row cannot be encoded")?;
     Ok(seal(row_key, value))
 }
 

@@ -145,7 +145,7 @@ mod tests {
             hex(&bytes),
             "03b22b097f03b22b080103b22b090005000100017604000d000101010103000003b22b09000000"
         );
-        assert_eq!(postcard::to_allocvec(&record()).unwrap(), bytes);
+        assert_eq!(postcard::to_vec(&record()).unwrap(), bytes);
         assert_eq!(postcard::from_bytes(&bytes), Ok(record()));
         assert_eq!(Record::take(&mut bytes.as_slice()), Some(record()));
     }

@@ -527,7 +527,7 @@ fn every_refused_ask_of_a_multicast_is_answered() {
 #[test]
 fn an_id_is_repeated_between_clients_with_and_without_schemas() {
     let without_schema = |keys: &mut Keys, id: &str| {
-        let body = postcard::to_stdvec(&note("1")).unwrap();
+        let body = postcard::to_vec(&note("1")).unwrap();
         let command = commands::command_once(&Key::from("probe/a"), "Do", &body, id.as_bytes());
         let reply = keys.execute(&args_of(command));
         let Ok(Frame::Bulk(bytes)) = reply else { panic!("{reply:?}") };
@@ -546,7 +546,7 @@ fn only_an_older_nodes_refusal_of_an_id_is_repeated_without_schemas() {
     let (key, command) = entity::ask_once::<Probe, _>("a", &note("1"), "id").unwrap();
     let older = "REFUSED probe/a: another message was already handled with the id \"id\": give \
                  each message its own id";
-    let body = postcard::to_stdvec(&note("1")).unwrap();
+    let body = postcard::to_vec(&note("1")).unwrap();
     let expected = args_of(commands::command_once(&key, "Do", &body, b"id"));
     assert_eq!(commands::schema::fallback(&command, older).map(args_of), Some(expected));
 

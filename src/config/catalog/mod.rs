@@ -71,7 +71,7 @@ impl CatalogBackup {
 
 pub fn encode(value: &impl Serialize) -> Vec<u8> {
     // Encoding into a vector cannot fail.
-    postcard::to_stdvec(value).unwrap_or_default()
+    postcard::to_vec(value).unwrap_or_default()
 }
 
 /// Ignores trailing bytes, so a `u64` decodes the version of a [`Catalog`].

@@ -53,7 +53,7 @@ pub(super) fn snapshot(call: &mut Call<'_>) -> Result<Action, Failure> {
     let shared = Rc::clone(call.shared);
     Ok(task(async move {
         let reply = shared.node.snapshots.send(AskSnapshot(request)).await;
-        let bytes = postcard::to_allocvec(&reply.map_err(|_| errors::STOPPING)?);
+        let bytes = postcard::to_vec(&reply.map_err(|_| errors::STOPPING)?);
         Ok(Frame::Bulk(bytes.map_err(|error| format!("ERR {error}"))?.into()))
     }))
 }
@@ -168,7 +168,7 @@ pub(super) fn root(call: &mut Call<'_>) -> Result<Action, Failure> {
         let Some(datum) = read.and_then(|(datum, _)| datum).filter(is_live) else {
             return Ok(Frame::Nil);
         };
-        let bytes = postcard::to_allocvec(&datum).map_err(|error| format!("ERR {error}"))?;
+        let bytes = postcard::to_vec(&datum).map_err(|error| format!("ERR {error}"))?;
         Ok(Frame::Bulk(bytes.into()))
     }))
 }

@@ -459,7 +459,7 @@ proptest::proptest! {
         let trace = Trace { seq, keep, cause };
         let mut frame = BytesMut::new();
         encode(&Missed {}.into(), Some(&trace), &mut frame, 1024).unwrap();
-        proptest::prop_assert_eq!(&frame[HEADER_BYTES..], postcard::to_allocvec(&trace).unwrap());
+        proptest::prop_assert_eq!(&frame[HEADER_BYTES..], postcard::to_vec(&trace).unwrap());
         let decoded = Decoder::new(1024).decode(&mut frame);
         proptest::prop_assert_eq!(decoded, Ok(Some(Decoded::Traced(Missed {}.into(), trace))));
     }

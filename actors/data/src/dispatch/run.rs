@@ -102,7 +102,7 @@ impl RunStep {
     /// the steps of release 0.5.0. That release also ignores it, and reads the key's own clock.
     #[must_use]
     pub fn command(&self, wall: WallMillis) -> Command {
-        let encoded = postcard::to_allocvec(self).unwrap_or_default();
+        let encoded = postcard::to_vec(self).unwrap_or_default();
         Command::Call(TypedCommand::new(&[NAME.as_bytes(), encoded.as_slice()], wall))
     }
 
@@ -169,7 +169,7 @@ pub(super) fn apply_step(command: &Command, current: Option<&Datum>, context: Co
         Ok(reply) => Applied {
             next: (reply.unchanged.is_none() || locked.written != version)
                 .then(|| locked.into_datum(context.version + 1)),
-            reply: Reply::Bulk(postcard::to_allocvec(&reply).unwrap_or_default().into()),
+            reply: Reply::Bulk(postcard::to_vec(&reply).unwrap_or_default().into()),
         },
         Err(refusal) => Applied { next: None, reply: refusal.into() },
     }

@@ -236,7 +236,7 @@ fn a_cut_needs_the_quorums_of_its_newest_map() {
 
 #[test]
 fn a_long_request_is_refused() {
-    let request = |count| postcard::to_allocvec(&SnapshotRequest::Take(vec![NodeId(1); count]));
+    let request = |count| postcard::to_vec(&SnapshotRequest::Take(vec![NodeId(1); count]));
     assert!(SnapshotRequest::decode(&request(1_000).unwrap()).is_some());
     assert_eq!(SnapshotRequest::decode(&request(1_000_000).unwrap()), None);
 }
@@ -247,7 +247,7 @@ proptest! {
         bytes in proptest::collection::vec(prop_oneof![0..4_u8, any::<u8>()], 0..16),
     ) {
         if let Some(request) = SnapshotRequest::decode(&bytes) {
-            let encoded = postcard::to_allocvec(&request).unwrap();
+            let encoded = postcard::to_vec(&request).unwrap();
             prop_assert_eq!(SnapshotRequest::decode(&encoded), Some(request));
         }
     }

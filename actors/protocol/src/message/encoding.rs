@@ -178,19 +178,21 @@ struct SinkFlavor<'a, S>(&'a mut S);
 
 impl<S: Sink> Flavor for SinkFlavor<'_, S> {
     type Output = ();
+    type PushError = !;
+    type FinalizeError = !;
 
     #[inline]
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), !> {
         self.0.append(bytes);
         Ok(())
     }
 
     #[inline]
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+    fn try_push(&mut self, byte: u8) -> Result<(), !> {
         self.try_extend(&[byte])
     }
 
-    fn finalize(self) -> postcard::Result<()> {
+    fn finalize(self) -> Result<(), !> {
         Ok(())
     }
 }
@@ -200,7 +202,7 @@ impl<S: Sink> Flavor for SinkFlavor<'_, S> {
 /// # Panics
 /// If the two decode different messages, or encode them differently.
 pub fn fuzz(tag: u16, body: &[u8]) {
-    let by_serde = |message: &Message| postcard::to_allocvec(&Body(message)).ok();
+    let by_serde = |message: &Message| postcard::to_vec(&Body(message)).ok();
     let (read, expected) = (Message::from_body(tag, body), body_by_serde(tag, body));
     // Compare the re-encoded bytes, because a deduplication table preserves overlong varints.
     assert_eq!(read.as_ref().map(by_serde), expected.as_ref().map(by_serde), "{tag} {body:?}");

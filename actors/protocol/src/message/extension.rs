@@ -22,7 +22,8 @@ pub(super) fn encode<K: MessageKind + Serialize>(body: &K) -> Message {
 
 pub(super) fn encode_as(tag: u16, body: &impl Serialize) -> Message {
     // postcard fails only for a sequence of unknown length, which no message has.
-    wrap(tag, postcard::to_extend(body, Vec::with_capacity(128)).unwrap_or_default().into())
+    let bytes = postcard::serialize_with_flavor(body, Vec::with_capacity(128));
+    wrap(tag, bytes.unwrap_or_default().into())
 }
 
 pub(super) fn payload(message: &Message) -> &[u8] {

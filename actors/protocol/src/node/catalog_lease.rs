@@ -368,7 +368,7 @@ mod tests {
     #[test]
     fn a_report_of_a_version_without_ring_maps_is_decoded() {
         let report = node(1).report(5, true);
-        let bytes = postcard::to_allocvec(&report).unwrap();
+        let bytes = postcard::to_vec(&report).unwrap();
         assert_eq!(bytes, [1, 0, 1, 0, 0, 0, 5, 0, 0, 0, 0]);
         assert_eq!(CatalogReport::decode(&bytes[..8]), Some(report));
     }
@@ -419,7 +419,7 @@ mod tests {
     #[test]
     fn the_report_of_an_older_version_takes_no_peer_for_silent() {
         assert!(!settles(STORED + 1, |third| {
-            let bytes = postcard::to_allocvec(&report_after(third, &[1, 2])).unwrap();
+            let bytes = postcard::to_vec(&report_after(third, &[1, 2])).unwrap();
             CatalogReport::decode(bytes.strip_suffix(&[2, 4, 5]).unwrap()).unwrap()
         }));
     }

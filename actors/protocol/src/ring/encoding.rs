@@ -65,8 +65,8 @@ mod tests {
     #[test]
     fn only_groups_change_the_encoding() {
         let plain = Ring::new([NodeId(1)], 1);
-        assert_eq!(plain.encode(), postcard::to_allocvec(plain.map()).unwrap());
+        assert_eq!(plain.encode(), postcard::to_vec(plain.map()).unwrap());
         let both = (plain.with_groups(KeyGroups::new(vec!["rq:".into()]).unwrap()), plain, 7_u8);
-        assert_eq!(postcard::from_bytes(&postcard::to_allocvec(&both).unwrap()), Ok(both));
+        assert_eq!(postcard::from_bytes(&postcard::to_vec(&both).unwrap()), Ok(both));
     }
 }

@@ -122,7 +122,7 @@ impl Ring {
     /// The stored form of the map. Its first bytes are the epoch.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_allocvec(self).unwrap_or_default()
+        postcard::to_vec(self).unwrap_or_default()
     }
 
     #[must_use]

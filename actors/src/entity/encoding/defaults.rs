@@ -46,7 +46,7 @@ pub(super) fn list<T: Serialize>(bytes: &mut Vec<u8>, trace: &Trace, decode: Dec
     let shape = Question::new(("default", decode as usize, type_name::<T>(), trace.canonical()));
     // `None` if the value cannot be decoded without the field.
     let is_same_without = |position, name| {
-        let again = postcard::to_stdvec(&decode(bytes, position, name)?).ok();
+        let again = postcard::to_vec(&decode(bytes, position, name)?).ok();
         Some(again.is_some_and(|again| again.len() == value.len() && sum(&again) == sum(value)))
     };
     defaults.retain(|&(position, name)| {

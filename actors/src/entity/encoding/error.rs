@@ -2,6 +2,7 @@
 //!
 //! Its cause follows from the constructor that serde has called, and never from a text.
 
+use postcard::{DeserializerError, UnexpectedEnd};
 use serde::de::{self, Unexpected, value::Error as SerdeError};
 use simpledynamo_data::entity::{
     RefusalCause,
@@ -56,6 +57,24 @@ impl DecodeError {
     pub(super) fn too_wide(wanted: &dyn de::Expected) -> DecodeError {
         let text = format!("invalid value: an integer of 128 bits, expected {wanted}");
         DecodeError { text, fault: Fault::IntegerTooWide, would_misread: true }
+    }
+
+    /// Describes an error in a value without a schema. postcard prints only the names of its variants.
+    pub(super) fn by_position(why: &DeserializerError<UnexpectedEnd, !>) -> DecodeError {
+        use postcard::DecodeError::{BadBool, BadChar, BadOption, BadUtf8, BadVarint, Pop};
+        DecodeError::new(match why {
+            DeserializerError::Decode(Pop(_)) => "the bytes end before the value does",
+            DeserializerError::Decode(BadVarint) => "an integer is too large for its type",
+            DeserializerError::Decode(BadBool) => "a `bool` is neither 0 nor 1",
+            DeserializerError::Decode(BadOption) => "the tag of an `Option` is neither 0 nor 1",
+            DeserializerError::Decode(BadUtf8 | BadChar) => "a text is not valid UTF-8",
+            DeserializerError::UnsupportedDeserAny
+            | DeserializerError::UnsupportedDeserIdent
+            | DeserializerError::UnsupportedDeserIgnoredAny => {
+                "the type needs field names, and the value has none"
+            }
+            _ => "the type refuses the value",
+        })
     }
 
     /// Classifies an error in a value with a schema. `field` is empty outside of any field.

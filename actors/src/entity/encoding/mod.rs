@@ -136,7 +136,7 @@ fn take_without_schema<T: DeserializeOwned>(
     let value = T::deserialize(&mut input);
     value
         .and_then(|value| Ok((value, input.finalize()?.is_empty())))
-        .map_err(|why| NESTED_ERROR.take().unwrap_or_else(|| DecodeError::new(why)))
+        .map_err(|why| NESTED_ERROR.take().unwrap_or_else(|| DecodeError::by_position(&why)))
 }
 
 /// Encodes a value in postcard with its schema, if both can be read back. Most values can.
@@ -240,7 +240,7 @@ pub(super) fn encode_state<T: Serialize + DeserializeOwned>(
 /// Encodes a type of the runtime in postcard alone, without the schema and the checks that a
 /// program's types need. Any edit of such a type needs a new version.
 pub(super) fn encode_fixed(value: &impl Serialize) -> Result<Vec<u8>, String> {
-    let mut bytes = postcard::to_stdvec(value).map_err(|why| why.to_string())?;
+    let mut bytes = postcard::to_vec(value).map_err(|why| why.to_string())?;
     debug_assert!(!bytes.starts_with(MARKER));
     if has_schema(&bytes) {
         // The value ends with a program's bytes, which look like a schema.
@@ -251,7 +251,7 @@ pub(super) fn encode_fixed(value: &impl Serialize) -> Result<Vec<u8>, String> {
 
 /// Returns `None` if postcard fails, or if its bytes would be taken for another form.
 fn positional<T: Serialize + ?Sized>(value: &T) -> Option<Vec<u8>> {
-    postcard::to_stdvec(value).ok().filter(|it| !it.starts_with(MARKER) && !has_schema(it))
+    postcard::to_vec(value).ok().filter(|it| !it.starts_with(MARKER) && !has_schema(it))
 }
 
 fn named<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, String> {

@@ -91,9 +91,9 @@ pub(super) fn append(
     shapes: &[Shape<'_>],
     defaults: &[Field<'_>],
 ) -> Option<()> {
-    let mut schema = postcard::to_stdvec(shapes).ok()?;
+    let mut schema = postcard::to_vec(shapes).ok()?;
     if !defaults.is_empty() {
-        schema.extend(postcard::to_stdvec(defaults).ok()?);
+        schema.extend(postcard::to_vec(defaults).ok()?);
     }
     append_to(value, &schema)
 }

@@ -2,7 +2,7 @@
 //!
 //! The limit is in bytes and not in levels, because the stack of a level depends on its type.
 
-use postcard::de_flavors::{Flavor, Slice};
+use postcard::de_flavors::{Flavor, Slice, UnexpectedEnd};
 
 /// The stack that encoding a value, and decoding it again, may use. Up to release 0.5.0, this was
 /// the whole stack of a handler, so all stored values are within it.
@@ -39,11 +39,12 @@ pub(super) struct LimitedInput<'a>(pub(super) Slice<'a>, pub(super) StackLimit);
 
 impl<'a> Flavor<'a> for LimitedInput<'a> {
     type Remainder = &'a [u8];
-    type Source = &'a [u8];
+    type PopError = UnexpectedEnd;
+    type FinalizeError = !;
 
     #[inline]
-    fn pop(&mut self) -> postcard::Result<u8> {
-        if self.1.is_exceeded() { Err(postcard::Error::SerdeDeCustom) } else { self.0.pop() }
+    fn pop(&mut self) -> Result<u8, UnexpectedEnd> {
+        if self.1.is_exceeded() { Err(UnexpectedEnd) } else { self.0.pop() }
     }
 
     #[inline]
@@ -52,11 +53,11 @@ impl<'a> Flavor<'a> for LimitedInput<'a> {
     }
 
     #[inline]
-    fn try_take_n(&mut self, count: usize) -> postcard::Result<&'a [u8]> {
+    fn try_take_n(&mut self, count: usize) -> Result<&'a [u8], UnexpectedEnd> {
         self.0.try_take_n(count)
     }
 
-    fn finalize(self) -> postcard::Result<&'a [u8]> {
+    fn finalize(self) -> Result<&'a [u8], !> {
         self.0.finalize()
     }
 }

@@ -96,7 +96,7 @@ static POOL: Mutex<SandboxPool> =
 /// Runs the handler in a sandbox for at most `limit`, and discards its result.
 pub(super) fn dry_run(handling: &Handling<'_>, handler: Handler, limit: Limit) -> DryRun {
     let idle = POOL.lock().idle.pop();
-    let request = postcard::to_stdvec(&(handler as usize, HandlerInput::of(handling)));
+    let request = postcard::to_vec(&(handler as usize, HandlerInput::of(handling)));
     let run = |mut sandbox: Sandbox| {
         let outcome = sandbox.run(request.as_deref().unwrap_or_default(), limit);
         let mut pool = POOL.lock();

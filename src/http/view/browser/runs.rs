@@ -108,7 +108,7 @@ async fn describe(state: &HttpState, user: Arc<User>, query: StepsQuery) -> Brow
     let commands = UserCommands::open(state, user, None).await?;
     let request = DescribeRun { skip: query.cursor, count: PAGE_STEPS };
     // Unlike `DYNAMO CALL`, a look needs no permission to write.
-    let body = postcard::to_stdvec(&request).map_err(|_| BrowseError::unexpected())?;
+    let body = postcard::to_vec(&request).map_err(|_| BrowseError::unexpected())?;
     let reply = commands.call(&[b"DYNAMO", b"LOOK", &key, b"DescribeRun", &body]).await?;
     let run: RunDescription =
         encoding::decode(bytes(&reply)?).map_err(|_| BrowseError::unexpected())?;

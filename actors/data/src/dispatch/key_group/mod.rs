@@ -119,7 +119,7 @@ pub fn limits_own_write(register: &Key, command: &Command) -> bool {
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_allocvec(value).unwrap_or_default()
+    postcard::to_vec(value).unwrap_or_default()
 }
 
 /// Decodes the reply to a batch or a listing.

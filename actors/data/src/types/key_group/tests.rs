@@ -43,7 +43,7 @@ impl Register {
 
     /// Returns the changed keys.
     fn store(&mut self, next: &Datum) -> BTreeSet<Key> {
-        let mut next: Datum = postcard::from_bytes(&postcard::to_allocvec(next).unwrap()).unwrap();
+        let mut next: Datum = postcard::from_bytes(&postcard::to_vec(next).unwrap()).unwrap();
         self.version += 1;
         for (name, page) in next.seal(PageStamp { version: self.version, ..PageStamp::default() }) {
             self.pages.0.borrow_mut().insert(name, Arc::new(TreeNode::decode_page(&page).unwrap()));

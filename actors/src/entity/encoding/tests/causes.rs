@@ -39,7 +39,7 @@ fn lacks<Old: DeserializeOwned + Debug>(value: impl Serialize + DeserializeOwned
 }
 
 fn cause_in_topic<M: DeserializeOwned + Debug>(json: &str) -> RefusalCause {
-    let published = postcard::to_stdvec(&(Ok::<_, ()>(json), "", "", 1_u64)).unwrap();
+    let published = postcard::to_vec(&(Ok::<_, ()>(json), "", "", 1_u64)).unwrap();
     let cause = decode_exactly::<Published<M>>(&published).unwrap_err().cause();
     assert_eq!(read_json::<M>(json.as_bytes()).unwrap_err().cause(), cause);
     cause

@@ -38,7 +38,7 @@ struct Flat {
 #[test]
 fn plain_types_stay_postcard() {
     let value = (7_u64, Some("a".to_owned()), BTreeMap::from([(1_u8, 2.5_f64)]));
-    assert_eq!(encode_checked(&value).unwrap(), postcard::to_stdvec(&value).unwrap());
+    assert_eq!(encode_checked(&value).unwrap(), postcard::to_vec(&value).unwrap());
     assert!(!round_trip(Sparse { first: vec![1], second: 2, third: vec![3] }));
 }
 
@@ -170,6 +170,14 @@ fn migrations_and_older_versions_read_by_position() {
     assert_eq!(decode(&old()), Ok(fields));
     types! { struct Moved { karma: u64 } }
     assert!(decode::<Moved>(&old()).is_err() && decode::<u64>(&stored(&-3_i64)).is_err());
+}
+
+#[test]
+fn a_failed_read_by_position_gives_its_reason_in_words() {
+    assert_eq!(decode::<(u8, u8)>(&[1]).unwrap_err(), "the bytes end before the value does");
+    assert_eq!(decode::<bool>(&[2]).unwrap_err(), "a `bool` is neither 0 nor 1");
+    let untyped = decode::<serde_json::Value>(&[1]).unwrap_err();
+    assert_eq!(untyped, "the type needs field names, and the value has none");
 }
 
 #[test]
