@@ -61,12 +61,12 @@ pub fn boot_id() -> Option<String> {
 }
 
 pub fn kernel_release() -> Option<String> {
-    System::kernel_version()
+    System::kernel_version().ok()
 }
 
 fn inspect<T>(pid: Pid, fields: Fields, read: impl FnOnce(&Process) -> T) -> Option<T> {
     let pid = sysinfo::Pid::from_u32(pid.as_raw().try_into().ok()?);
-    let mut system = System::new();
+    let mut system = System::new().ok()?;
     system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), false, fields);
     system.process(pid).map(read)
 }
