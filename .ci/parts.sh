@@ -216,13 +216,10 @@ part_controls() {
 
 # with --all: the oldest Rust that Cargo.toml claims accepts the workspace
 part_msrv() {
-    local version tools=$PWD/target/tools/msrv
+    local version
     version=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
     local check=(cargo check --locked --workspace --all-targets --target-dir target/msrv)
-    if command -v micromamba >/dev/null; then
-        micromamba create --quiet --yes --prefix "$tools" --channel conda-forge "rust=$version"
-        PATH=$tools/bin:$PATH
-        rustc --version | grep -F "rustc $version."
+    if rustc --version | grep -F "rustc $version."; then
         "${check[@]}"
     else
         rustup run --install "$version" "${check[@]}"
@@ -335,8 +332,12 @@ part_features() {
     cargo test --no-default-features --test features
 }
 
-# with --all: the compiler accepts the workspace for macOS and for Linux on aarch64
+# with --all: the compiler accepts the workspace for macOS and for Linux on aarch64, if rustup can add them
 part_cross() {
+    if ! rustup target add aarch64-apple-darwin aarch64-unknown-linux-gnu; then
+        skip cross "rustup cannot fetch the standard libraries of the other platforms, so nothing was checked"
+        return
+    fi
     .ci/cross-check aarch64-apple-darwin --all-targets
     .ci/cross-check aarch64-unknown-linux-gnu
 }
