@@ -11,7 +11,7 @@
 use crate::{address::resolve, slots::Slots};
 use bytes::{Buf, BufMut, BytesMut};
 use clap::{Args, ValueEnum};
-use rand::{Rng, RngCore, SeedableRng, rngs::SmallRng};
+use rand::{Rng, RngExt, SeedableRng, rngs::SmallRng};
 use serde::{Deserialize, Serialize};
 use std::{io, net::SocketAddr, ops::Range, rc::Rc, time::Duration};
 

@@ -46,7 +46,7 @@ impl Slots {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rand::{Rng, SeedableRng, rngs::SmallRng};
+    use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
     const NODES: &str = "a h:1@0 master - 0 0 1 connected 0-12181\n\
                          b h:2@0 myself,master - 0 0 2 connected 12182 12200-16383\n";
