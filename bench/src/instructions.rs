@@ -26,7 +26,7 @@ const CLIENTS: usize = 64;
 /// More than the operations in flight, so that those rarely share a key.
 const KEYS: usize = 2_000;
 /// Timeout for the nodes' startup and for each reply.
-const TIMEOUT: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_mins(3);
 
 /// `load instructions`
 #[derive(Args)]

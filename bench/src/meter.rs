@@ -21,7 +21,7 @@ use std::{
 };
 
 /// Latencies are capped at this value, far above any client timeout.
-const LATENCY_MAX: Duration = Duration::from_secs(300);
+const LATENCY_MAX: Duration = Duration::from_mins(5);
 
 /// The failure of a read that finds no value.
 pub const MISSING_KEY: &str = "missing key";

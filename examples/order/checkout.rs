@@ -11,7 +11,7 @@ use std::time::Duration;
 /// The carrier's webhook, with the number of the parcel.
 pub(crate) const SHIPPED: Signal<String> = Signal::new("shipped");
 pub(crate) const PAYMENT_TIME: Duration = Duration::from_secs(2);
-pub(crate) const DAY: Duration = Duration::from_secs(86_400);
+pub(crate) const DAY: Duration = Duration::from_hours(24);
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Order {

@@ -21,7 +21,7 @@ struct Shipment;
 
 impl Workflow for Shipment {
     const NAME: &str = "shipment";
-    const RETENTION: Duration = Duration::from_secs(120);
+    const RETENTION: Duration = Duration::from_mins(2);
     type Input = String;
     /// The parcel's number at its depot, and its invoice.
     type Output = (u64, String);

@@ -48,7 +48,7 @@ impl Handle<Buy> for Stock {
 struct Checkout;
 
 const PAID: Signal<String> = Signal::new("paid");
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 impl Workflow for Checkout {
     const NAME: &str = "checkout";

@@ -9,7 +9,7 @@ use futures::future::{OptionFuture, join};
 use simpledynamo_actors::messages::{Broadcast, NodeHandle};
 use simpledynamo_data::value::database::reserved_key;
 use simpledynamo_protocol::message::{News, Topic};
-use std::{convert::Infallible, rc::Rc, time::Duration};
+use std::{rc::Rc, time::Duration};
 use tokio::{
     sync::broadcast::error::RecvError,
     time::{Instant, sleep, timeout, timeout_at},
@@ -66,7 +66,7 @@ impl RunningProgram {
         self.ring.release_singletons().await;
     }
 
-    async fn send_notices(&self) -> Infallible {
+    async fn send_notices(&self) -> ! {
         loop {
             self.node.broadcast.do_send(Broadcast(stop_notice()));
             sleep(NOTICE_INTERVAL).await;

@@ -40,7 +40,7 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The pause between tries once the backoff has ended.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(2);
 /// How long a tell is repeated after an unknown outcome: half the time for which its id is kept.
-const IN_DOUBT_MAX: Duration = Duration::from_secs(1_800);
+const IN_DOUBT_MAX: Duration = Duration::from_mins(30);
 /// The most tokens of one singleton with unreported failures. A deposed instance may never flush.
 const FAILED_TOKENS_MAX: usize = 16;
 

@@ -92,7 +92,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 const ATTEMPTS_MAX: usize = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How long a copy repeats a command that gets `-BUSY`. These repeats count as no attempts.
-const BUSY_PATIENCE: Duration = Duration::from_secs(300);
+const BUSY_PATIENCE: Duration = Duration::from_mins(5);
 /// Keys per pipelined batch on one connection.
 const BATCH_KEYS: usize = 64;
 const PAGE_LOST: &str = "a part of it is lost at all its replicas; delete or restore the key";

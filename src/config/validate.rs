@@ -451,7 +451,7 @@ fn times(raw: &ClusterFile) -> Checked<Times> {
         );
         return fail(span_of(&raw.request_timeout).or(span_of(&raw.deadline)), what);
     }
-    let grace = or(&raw.tombstone_grace, TimeText(Duration::from_secs(3600))).0;
+    let grace = or(&raw.tombstone_grace, TimeText(Duration::from_hours(1))).0;
     let min = deadline * GRACE_DEADLINES + GRACE_MIN;
     if grace < min {
         let what = format!(
@@ -466,7 +466,7 @@ fn times(raw: &ClusterFile) -> Checked<Times> {
 }
 
 fn stop_timeout(raw: &Setting<TimeText>) -> Checked<Duration> {
-    const MAX: Duration = Duration::from_secs(3600);
+    const MAX: Duration = Duration::from_hours(1);
     let chosen = or(raw, TimeText(Duration::from_secs(20))).0;
     if chosen > MAX {
         let (chosen, max) = (time(chosen), time(MAX));

@@ -111,7 +111,7 @@ async fn check_key(
             }
         }
     }
-    if copies.windows(2).all(|two| two.first().map(|it| &it.1) == two.last().map(|it| &it.1)) {
+    if copies.array_windows().all(|[one, next]| one.1 == next.1) {
         return Ok(());
     }
     let copies: Vec<String> = copies

@@ -7,7 +7,7 @@ use simpledynamo::{
     harness::{Config, Failure, Faults, Scenario, Simulation, ms, sleep},
 };
 use simpledynamo_protocol::{record::Key, ring::NodeId};
-use std::{collections::BTreeSet, convert::Infallible, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc};
 
 /// A simulated node stores three fifths of them, and has space for about 450 timers and jobs.
 const ALARMS: u64 = 1_200;
@@ -48,7 +48,7 @@ fn every_timer_fires_once_and_every_job_runs() -> Result<(), Failure> {
         noted.lock().insert(number);
         async {
             sleep(ms(200)).await;
-            Ok::<_, Infallible>(())
+            Ok::<_, !>(())
         }
     };
     let simulation = Simulation::new().with::<Alarm>().job("call", call).concurrency("call", 2);
@@ -75,7 +75,7 @@ fn every_timer_fires_once_and_every_job_runs() -> Result<(), Failure> {
 #[test]
 fn the_timers_of_a_stalled_move_starve_no_others() -> Result<(), Failure> {
     let config = Config { nodes: vec![1, 2], replicas: 1, slot_bits: 2, ..Config::new(1) };
-    let call = async |_: u64, _: JobCx| Ok::<_, Infallible>(());
+    let call = async |_: u64, _: JobCx| Ok::<_, !>(());
     let mut t = Simulation::new().with::<Alarm>().job("call", call).start_cluster(config)?;
     let key = |name: &u64| Key::from(format!("alarm/{name}").as_str());
     let first_map = (*t).ring();

@@ -16,7 +16,6 @@ use simpledynamo_data::{
 };
 use std::{
     collections::BTreeSet,
-    convert::Infallible,
     fs,
     rc::Rc,
     sync::{Arc, Mutex},
@@ -158,7 +157,7 @@ impl Target {
         let mails = self.mails.clone();
         let mail = move |number: u64, _: String| {
             mails.lock().unwrap().insert(number);
-            std::future::ready(Ok::<_, Infallible>(()))
+            std::future::ready(Ok::<_, !>(()))
         };
         let joining = Ring::open(self.nodes.path("cluster.toml")).unwrap();
         let joining = joining.data_dir(self.nodes.path("data")).with::<Branch>();

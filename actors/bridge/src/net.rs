@@ -40,7 +40,7 @@ pub const UNSENT_BYTES_MAX: u32 = 128 * 1024;
 
 /// Idle time before TCP keepalive probes start, as in Redis. A host that has vanished is detected
 /// after twice this time.
-pub const KEEPALIVE: Duration = Duration::from_secs(300);
+pub const KEEPALIVE: Duration = Duration::from_mins(5);
 
 /// Enables TCP keepalive. Accepted connections inherit it from the listening socket.
 pub fn keep_alive<'a>(socket: impl Into<SockRef<'a>>) -> io::Result<()> {

@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 #[derive(Default)]
 pub(super) struct RequestTracker {
     /// There is nearly always at most one request, which is stored inline.
-    pending: SmallVec<[(OpId, u32, Cause); 1]>,
+    pending: SmallVec<(OpId, u32, Cause), 1>,
     /// The number of pending requests with the `keep` flag.
     kept: usize,
     /// The flow record of the latest round.

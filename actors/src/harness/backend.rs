@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 /// How often an operation is tried while a transaction locks its key.
 const TRIES_MAX: usize = 400;
 /// The simulated time after which clients count as stuck. Far above any deadline.
-const CLIENT_TIMEOUT: Duration = Duration::from_secs(1_200);
+const CLIENT_TIMEOUT: Duration = Duration::from_mins(20);
 /// The simulated time within which a node must answer [`Sim::inside`].
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The page size of listings.

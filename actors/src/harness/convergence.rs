@@ -9,7 +9,7 @@ use simpledynamo_protocol::{
 use std::{collections::BTreeMap, time::Duration};
 
 /// Long enough for three passes of anti-entropy.
-const SETTLE_TIME_MAX: Duration = Duration::from_secs(120);
+const SETTLE_TIME_MAX: Duration = Duration::from_mins(2);
 const POLL_INTERVAL: Duration = ms(250);
 
 impl Sim {

@@ -12,7 +12,7 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 /// The pause before a request is repeated.
 const RETRY_AFTER: Duration = ms(50);
 /// The simulated time within which a request must be decided, or a change must end.
-const CHANGE_TIME_MAX: Duration = Duration::from_secs(120);
+const CHANGE_TIME_MAX: Duration = Duration::from_mins(2);
 
 /// A request that is repeated at random nodes until it is decided or refused.
 pub(super) struct ChangeRequest {

@@ -132,7 +132,7 @@ impl Config {
             sync: Duration::from_micros(sync.start)..Duration::from_micros(sync.end),
             write_time: Duration::ZERO,
             has_front_end: false,
-            tombstone_grace: Duration::from_secs(3_600),
+            tombstone_grace: Duration::from_hours(1),
             uneven_limits: false,
             workers: 0,
             keep_log: false,

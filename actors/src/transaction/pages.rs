@@ -254,7 +254,7 @@ pub(super) fn compute_blocking(deps: PageDeps, work: &TxnWork, steps: u64) -> Tx
 }
 
 /// Keeps the pages of these keys' present roots at their replicas, until the future is dropped.
-pub(super) async fn keep(deps: &PageDeps, keys: Vec<Key>) -> std::convert::Infallible {
+pub(super) async fn keep(deps: &PageDeps, keys: Vec<Key>) -> ! {
     let began = Instant::now();
     loop {
         sleep(PIN_EVERY).await;

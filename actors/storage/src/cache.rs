@@ -298,7 +298,6 @@ mod tests {
         ballot::{Ballot, Stamp},
         dedup::DedupTable,
     };
-    use std::convert::Infallible;
 
     fn record(version: u64, bytes: usize) -> Cached {
         let stamp = Stamp { ballot: Ballot::ZERO, version };
@@ -308,7 +307,7 @@ mod tests {
     }
 
     fn fetch(cache: &RecordCache, key: &Key, cached: Cached) -> Cached {
-        let Ok(cached) = cache.get_or_fetch(key, || Ok::<_, Infallible>(cached));
+        let Ok(cached) = cache.get_or_fetch(key, || Ok::<_, !>(cached));
         cached
     }
 
@@ -339,7 +338,7 @@ mod tests {
             let (cache, key) = (RecordCache::seeded(1 << 20, 1), Key::from("k"));
             let fetched = cache.get_or_fetch(&key, || {
                 cache.put(&key, record(2, bytes));
-                Ok::<_, Infallible>(record(1, 10))
+                Ok::<_, !>(record(1, 10))
             });
             assert_eq!(fetched, Ok(record(1, 10)));
             assert_ne!(cache.get(&key), Some(record(1, 10)), "{name}");

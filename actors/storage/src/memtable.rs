@@ -274,7 +274,6 @@ pub(super) fn merge<E>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::convert::Infallible;
 
     #[test]
     fn memtable_rows_shadow_engine_rows() {
@@ -296,7 +295,7 @@ mod tests {
             let older = engine
                 .iter()
                 .filter(|(key, _)| (first.as_bytes()..end.as_bytes()).contains(&&key[..]));
-            let rows = merge(newer, older.cloned().map(Ok::<_, Infallible>));
+            let rows = merge(newer, older.cloned().map(Ok::<_, !>));
             let shown = rows.map(|row| {
                 let Ok((key, value)) = row;
                 [&key[..], b"=", &value[..], b" "].concat()

@@ -45,7 +45,7 @@ const REPORT_TTL: Duration = Duration::from_secs(5);
 const CHAIN_REPORT_TTL: Duration = STATUS_INTERVAL.saturating_add(Duration::from_millis(250));
 
 /// The minimum time between two compactions of the store.
-const COMPACT_EVERY: Duration = Duration::from_secs(600);
+const COMPACT_EVERY: Duration = Duration::from_mins(10);
 
 /// Replaces `COMPACT_EVERY` while the disk is nearly full, or the store is mostly deleted data.
 const COMPACT_URGENTLY_EVERY: Duration = Duration::from_secs(10);

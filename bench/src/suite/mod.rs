@@ -37,7 +37,7 @@ const STALL_PROBE_TIME: Duration = Duration::from_secs(10);
 const POLL_EVERY: Duration = Duration::from_millis(50);
 
 /// The age at which a result is discarded, because a shared host's speed changes from day to day.
-const RESULT_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+const RESULT_LIFETIME: Duration = Duration::from_hours(24);
 
 const HELP: &str = "\
 The default run takes under 30 minutes after its builds. It compares the cluster of `dynamo init` \

@@ -24,7 +24,7 @@ pub const PRIMARY: &str = "primary";
 /// The settings of `dynamo init` that differ from those of a file that omits them.
 const INIT_SETTINGS: &str = "placement = \"slots\"\ngroups = [\"bull:*:\", \"{bull}:*:\"]\n";
 const TIMEOUT: Duration = Duration::from_secs(60);
-const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
+const SYNC_TIMEOUT: Duration = Duration::from_mins(5);
 /// Time between SIGTERM and SIGKILL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const SEGMENT_BYTES: u64 = 64 << 20;

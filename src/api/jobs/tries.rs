@@ -35,7 +35,7 @@ use tokio::{
 /// Length of a lease. After it expires, another node may start the job.
 const LEASE: Duration = Duration::from_secs(10);
 /// How long a worker repeats an answer to an unavailable entity. The try has failed afterwards.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(300);
+const ANSWER_TIME_MAX: Duration = Duration::from_mins(5);
 /// The first and the longest pause between these repetitions.
 const ANSWER_PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
 const REASON_CHARS_MAX: usize = 1_000;

@@ -16,7 +16,6 @@ use simpledynamo_data::common::args;
 use std::{
     cell::{Cell, RefCell},
     collections::VecDeque,
-    convert::Infallible,
     future::pending,
     io,
     time::Duration,
@@ -205,7 +204,7 @@ impl<'a> Link<'a> {
     }
 
     /// Fills the queue until the stream cannot be resumed.
-    pub(super) async fn run(&self, mut stream: SourceStream) -> Result<Infallible, Failure> {
+    pub(super) async fn run(&self, mut stream: SourceStream) -> Result<!, Failure> {
         loop {
             let (reader, writer) = tokio::io::split(stream);
             let Err(error) = tokio::select! {
@@ -218,7 +217,7 @@ impl<'a> Link<'a> {
     }
 
     /// Sends acknowledgments until a check of the guard fails. Returns only a permanent error.
-    async fn stay_attached(&self, mut to: impl AsyncWrite + Unpin) -> io::Result<Infallible> {
+    async fn stay_attached(&self, mut to: impl AsyncWrite + Unpin) -> io::Result<!> {
         let acknowledge = async {
             loop {
                 // With a true offset, `FAILOVER` would promote the importer, and no stream ends
@@ -241,7 +240,7 @@ impl<'a> Link<'a> {
         pending().await
     }
 
-    async fn repeat_checks(&self) -> io::Result<Infallible> {
+    async fn repeat_checks(&self) -> io::Result<!> {
         loop {
             sleep(GUARD_EVERY).await;
             let received = self.received.borrow().offset;
@@ -249,7 +248,7 @@ impl<'a> Link<'a> {
         }
     }
 
-    async fn receive(&self, mut from: impl AsyncBufRead + Unpin) -> io::Result<Infallible> {
+    async fn receive(&self, mut from: impl AsyncBufRead + Unpin) -> io::Result<!> {
         loop {
             while self.queued_bytes.get() > QUEUE_BYTES {
                 self.has_space.notified().await;

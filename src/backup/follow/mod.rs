@@ -40,7 +40,7 @@ use target::Target;
 use tokio::time::{Instant, sleep, timeout};
 
 /// How long the source or the cluster may be unavailable.
-const OUTAGE_MAX: Duration = Duration::from_secs(300);
+const OUTAGE_MAX: Duration = Duration::from_mins(5);
 /// How often an idle importer checks the condition that it waits for.
 const POLL_EVERY: Duration = Duration::from_millis(20);
 /// The source must have no writes for this long before the import ends.

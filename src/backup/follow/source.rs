@@ -2,7 +2,7 @@
 
 use super::{checkpoint::StreamPosition, link::Link};
 use crate::{backup::redis::RedisServer, common::out, local::failure::Failure};
-use std::{cell::Cell, collections::VecDeque, convert::Infallible, time::Duration};
+use std::{cell::Cell, collections::VecDeque, time::Duration};
 use tokio::time::{Instant, sleep};
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
@@ -76,7 +76,7 @@ pub(super) async fn report_lag(
     server: &RedisServer<'_>,
     link: &Link<'_>,
     is_caught_up: &Cell<bool>,
-) -> Infallible {
+) -> ! {
     let mut unapplied = VecDeque::new();
     let mut next_line = Instant::now();
     loop {

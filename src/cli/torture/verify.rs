@@ -144,7 +144,7 @@ pub(super) async fn compare(
                         seen.push(client.call(&[b"DYNAMO", b"LOCAL", &key], ANSWER_TIMEOUT).await?);
                     }
                 }
-                let equal = seen.windows(2).all(|two| two.first() == two.last());
+                let equal = seen.array_windows().all(|[one, next]| one == next);
                 if equal || Instant::now() > end {
                     break (!equal).then_some(seen);
                 }

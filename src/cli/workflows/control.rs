@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep, timeout};
 const DATABASE: InDatabase = InDatabase { db: Database::ZERO };
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// A wait fails once the run has been unreadable for this long. That outlasts a restart of all nodes.
-const OUTAGE_MAX: Duration = Duration::from_secs(300);
+const OUTAGE_MAX: Duration = Duration::from_mins(5);
 
 /// Sends a message with its JSON and options, and returns whether the run has taken it.
 async fn call(cluster: &Cluster, run: &RunKey, message: &[&str]) -> Result<bool, Failure> {

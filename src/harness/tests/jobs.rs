@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use std::{
     cell::RefCell,
     collections::BTreeSet,
-    convert::Infallible,
     future::pending,
     sync::{
         Arc,
@@ -64,7 +63,7 @@ fn with_jobs(
                 Some(millis) => sleep(ms(millis)).await,
                 None => pending().await,
             }
-            Ok::<_, Infallible>(())
+            Ok::<_, !>(())
         }
     };
     (simulation.job(name, job).concurrency(name, 2), starts)

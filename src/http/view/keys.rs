@@ -180,10 +180,7 @@ pub(super) async fn key(
         let stamp = |replica: &ReplicaView| {
             replica.stored.as_ref().map(|stored| (stored.version, stored.ballot.clone()))
         };
-        replicas.windows(2).all(|pair| match pair {
-            [one, other] => stamp(one) == stamp(other),
-            _ => true,
-        })
+        replicas.array_windows().all(|[one, next]| stamp(one) == stamp(next))
     });
     let angle = ring_fraction(position.prefix());
     let position = format!("{position:?}");

@@ -30,7 +30,6 @@ use futures::{
 use serde::Serialize;
 use simpledynamo_protocol::ring::{NodeId, Ring, map::MovePhase};
 use std::{
-    convert::Infallible,
     io,
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -93,7 +92,7 @@ pub(super) async fn events(State(state): State<HttpState>) -> Response {
             }
             let text = Arc::clone(&tracked.borrow_and_update());
             let event = Event::default().event("ring").retry(RETRY).data(text);
-            Some((Ok::<_, Infallible>(event), (tracked, stop, permit)))
+            Some((Ok::<_, !>(event), (tracked, stop, permit)))
         });
     Sse::new(events).into_response()
 }

@@ -5,7 +5,7 @@ use std::{cell::Cell, time::Duration};
 use tokio::{sync::Notify, time::Instant};
 
 /// Longer pauses are capped at 100 years, because they would overflow `Instant`.
-const PAUSE_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
+const PAUSE_MAX: Duration = Duration::from_hours(100 * 365 * 24);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum PauseScope {

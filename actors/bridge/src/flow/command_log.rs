@@ -142,7 +142,7 @@ impl CommandLog {
     /// Records that `commands` share the steps that are submitted with the result.
     #[must_use]
     pub fn batch(&self, commands: impl Iterator<Item = CommandTrace>) -> BatchTrace {
-        let commands: SmallVec<[CommandTrace; 4]> = commands.filter(|it| it.id.seq != 0).collect();
+        let commands: SmallVec<CommandTrace, 4> = commands.filter(|it| it.id.seq != 0).collect();
         let keep = commands.iter().any(|command| command.keep);
         let mut first = None;
         self.with_buffer(|buffer, common, now| {

@@ -19,6 +19,7 @@
 //! | `reason` | the command, outcome or reason |
 
 use super::record::{Endpoint, Record, RecordId};
+use core::fmt::NumBuffer;
 use simpledynamo_protocol::record::{ballot::Ballot, dedup::OpId};
 
 pub const VERSION: u32 = 1;
@@ -57,7 +58,7 @@ struct JsonLine<'a> {
 
 impl JsonLine<'_> {
     fn digits(&mut self, number: u64) {
-        self.out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+        self.out.extend_from_slice(number.format_into(&mut NumBuffer::new()).as_bytes());
     }
 
     fn number(&mut self, name: &str, number: u64) {

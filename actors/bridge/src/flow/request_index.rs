@@ -3,13 +3,13 @@
 use super::{Event, Record, RecordId};
 use simpledynamo_base::common::maps::FastMap;
 use simpledynamo_protocol::record::dedup::OpId;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use std::collections::VecDeque;
 
 /// The most records whose request ids are cached: about one second's worth under full load.
 const REMEMBERED_MAX: usize = 65_536;
 
-pub(crate) type Requests = SmallVec<[OpId; 1]>;
+pub(crate) type Requests = SmallVec<OpId, 1>;
 
 #[derive(Default)]
 pub struct RequestIndex {
@@ -21,7 +21,7 @@ pub struct RequestIndex {
 impl RequestIndex {
     pub fn requests_of(&self, record: &Record) -> Requests {
         if record.request.seq != 0 {
-            return smallvec![record.request];
+            return SmallVec::from([record.request]);
         }
         let inherited = self.requests.get(&record.cause).or(self.requests.get(&record.message));
         inherited.cloned().unwrap_or_default()

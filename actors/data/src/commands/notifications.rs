@@ -113,8 +113,8 @@ impl EventBuilder<'_> {
     /// Emits an event for the key after the last `STORE` or `STOREDIST`.
     pub(super) fn emit_stored(&mut self, name: &'static str) {
         let is_store = |arg: &Bytes| args::is(arg, "STORE") || args::is(arg, "STOREDIST");
-        let options = self.args.get(2..).unwrap_or_default().windows(2);
-        let store = options.rev().find(|pair| pair.first().is_some_and(is_store));
+        let options = self.args.get(2..).unwrap_or_default().array_windows();
+        let store = options.rev().find(|[option, _]| is_store(option));
         // Only a command that stores its result replies with a count.
         if let (Some([_, key]), Frame::Int(_)) = (store, self.reply) {
             self.push(name.into(), key.clone());

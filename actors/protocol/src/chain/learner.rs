@@ -143,7 +143,7 @@ impl RangeChain {
         learning.answers.insert(from, record);
         let stamps: Vec<Option<Stamp>> =
             learning.answers.values().map(|record| stamp_of(record.as_ref())).collect();
-        let agreed = stamps.windows(2).all(|pair| pair.first() == pair.last());
+        let agreed = stamps.array_windows().all(|[one, next]| one == next);
         if stamps.len() < others || !agreed {
             return;
         }

@@ -51,7 +51,7 @@ const RETRY_EVERY: Duration = Duration::from_millis(250);
 const PASS_EVERY: Duration = Duration::from_secs(30);
 
 /// A pass that has waited this long for pages starts again. The copied pages are kept.
-const PAGES_TIMEOUT: Duration = Duration::from_secs(600);
+const PAGES_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// A replica joins the chain once a copy pass has changed at most this many rows. Reads then wait
 /// while the replica copies the remaining changes.

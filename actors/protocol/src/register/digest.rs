@@ -57,7 +57,7 @@ struct DigestCell {
     rows: u64,
     paged_bytes: u64,
     /// The databases that have had a key here, by number.
-    databases: SmallVec<[(usize, LiveRows); 1]>,
+    databases: SmallVec<(usize, LiveRows), 1>,
 }
 
 /// What one row adds to the digests and counts.

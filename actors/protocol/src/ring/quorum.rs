@@ -74,7 +74,7 @@ impl<'a> Quorum<'a> {
         self,
         candidates: impl Iterator<Item = NodeId>,
     ) -> impl Iterator<Item = NodeId> {
-        let mut picked = SmallVec::<[NodeId; 4]>::new();
+        let mut picked = SmallVec::<NodeId, 4>::new();
         candidates.take_while(move |node| {
             let is_needed = !self.is_met_by(picked.iter().copied());
             picked.push(*node);

@@ -237,8 +237,8 @@ impl Routing {
 
     /// The key's replicas in order of preference. With quorums that is ring order. With chains it
     /// starts at the head for a write and at the tail for a read, and ends with the nonmembers.
-    fn candidates(&self, pending: &Pending) -> SmallVec<[NodeId; 4]> {
-        let mut candidates = SmallVec::from_slice(&pending.replicas);
+    fn candidates(&self, pending: &Pending) -> SmallVec<NodeId, 4> {
+        let mut candidates = SmallVec::from(&*pending.replicas);
         if self.config.chains {
             let chain = self.chain(self.ring.range_of_key(&pending.key));
             let index = |node: &NodeId| chain.members.iter().position(|it| it.node == *node);
@@ -693,8 +693,8 @@ impl Routing {
 
 /// The nodes that may serve a range's requests. A chain may include newcomers.
 #[inline]
-fn coordinators(range: &Range, has_chains: bool) -> SmallVec<[NodeId; 4]> {
-    if has_chains { range.voters().collect() } else { SmallVec::from_slice(&range.replicas) }
+fn coordinators(range: &Range, has_chains: bool) -> SmallVec<NodeId, 4> {
+    if has_chains { range.voters().collect() } else { SmallVec::from(&*range.replicas) }
 }
 
 /// The sequence number of the oldest operation in flight on `key`.

@@ -38,8 +38,8 @@ pub(super) enum AttemptStatus {
 pub(super) struct Pending {
     pub(super) key: Key,
     pub(super) command: Command,
-    pub(super) replicas: SmallVec<[NodeId; 4]>,
-    pub(super) attempts: SmallVec<[Attempt; 1]>,
+    pub(super) replicas: SmallVec<NodeId, 4>,
+    pub(super) attempts: SmallVec<Attempt, 1>,
     /// The quorum read that precedes any attempt.
     pub(super) reading: Option<QuorumRead>,
     pub(super) began: Time,

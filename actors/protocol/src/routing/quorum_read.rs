@@ -57,9 +57,9 @@ enum QueryKind {
 #[derive(Clone, Debug)]
 pub(super) struct QuorumRead {
     sent: Time,
-    responses: SmallVec<[(NodeId, ReadResponse); 3]>,
+    responses: SmallVec<(NodeId, ReadResponse), 3>,
     /// The records received so far. A replica with the stamp of the first responds without its record.
-    records: SmallVec<[Record; 1]>,
+    records: SmallVec<Record, 1>,
 }
 
 impl QuorumRead {
@@ -141,8 +141,8 @@ fn nearest_quorum(
     quorum: Quorum<'_>,
     candidates: impl Iterator<Item = NodeId>,
     proximity: &Proximity,
-) -> SmallVec<[NodeId; 4]> {
-    let mut candidates = SmallVec::<[NodeId; 4]>::from_iter(candidates);
+) -> SmallVec<NodeId, 4> {
+    let mut candidates = SmallVec::<NodeId, 4>::from_iter(candidates);
     candidates.sort_by_key(|node| proximity.rank_of(*node));
     quorum.pick(candidates.into_iter()).collect()
 }
@@ -180,8 +180,8 @@ impl Routing {
             return false;
         }
         // The local replica goes first: it is fast, and the others can then omit the record.
-        let queried: SmallVec<[_; 4]> = match own {
-            Some(own) => SmallVec::from_slice(&[own]),
+        let queried: SmallVec<_, 4> = match own {
+            Some(own) => SmallVec::from([own]),
             None => nearest_quorum(quorum, trusted(), &self.proximity),
         };
         let responses = queried.iter().map(|node| (*node, ReadResponse::Open)).collect();

@@ -5,12 +5,12 @@ use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
 /// How long a message waits for a program that can handle it, before it becomes a dead letter.
-const WAIT: Duration = Duration::from_secs(3_600);
+const WAIT: Duration = Duration::from_hours(1);
 /// A head that is declined this soon after a dead letter belongs to the same backlog.
 const BACKLOG_GAP: Duration = Duration::from_secs(30);
 /// The longest time in which a backlog is given up. A steady stream of new messages would otherwise
 /// never wait again.
-const BACKLOG_TIME: Duration = Duration::from_secs(300);
+const BACKLOG_TIME: Duration = Duration::from_mins(5);
 
 /// An entity's stored messages that wait for each other.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -45,7 +45,7 @@ const RESTART_SECONDS: u32 = 10;
 const SIGNAL_STACK_BYTES: usize = 64 * 1024;
 const CULPRIT_VARIABLE: &str = "DYNAMO_CULPRIT";
 /// A later restart keeps the environment, and must not report the culprit again.
-const CULPRIT_TTL: Duration = Duration::from_secs(120);
+const CULPRIT_TTL: Duration = Duration::from_mins(2);
 /// Longer keys are cut, to fit into the environment.
 const KEY_CHARS_MAX: usize = 4_096;
 

@@ -67,7 +67,7 @@ pub fn is_workflow(entity: &EntityType) -> bool {
 ///
 ///     async fn run(cx: WorkflowCx, address: String) -> Result<(), WorkflowError> {
 ///         cx.job("greeting", MAIL, &address).await?;
-///         cx.sleep("first week", Duration::from_secs(7 * 86_400)).await?;
+///         cx.sleep("first week", Duration::from_hours(7 * 24)).await?;
 ///         cx.job("survey", MAIL, &address).await
 ///     }
 /// }
@@ -79,7 +79,7 @@ pub trait Workflow: 'static {
     /// with a lower one pass that run on.
     const VERSION: u64 = 1;
     /// How long a run keeps its output and its journal after its end. Its key is free afterwards.
-    const RETENTION: Duration = Duration::from_secs(7 * 86_400);
+    const RETENTION: Duration = Duration::from_hours(7 * 24);
 
     /// The argument of a run. It is stored as JSON.
     type Input: Serialize + DeserializeOwned + 'static;

@@ -21,7 +21,7 @@ use std::{cell::RefCell, mem::take, rc::Rc, time::Duration};
 const TIMER: &str = "resume";
 /// A stuck run is replayed after this part of its time as such, within these bounds.
 const STUCK_PAUSE_DIVISOR: u64 = 8;
-const STUCK_PAUSES: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(600));
+const STUCK_PAUSES: (Duration, Duration) = (Duration::from_secs(5), Duration::from_mins(10));
 /// About what the record needs for a message or an open job, besides its keys and its body.
 const STORED_STEP_BYTES: usize = 128;
 

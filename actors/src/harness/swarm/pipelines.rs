@@ -38,7 +38,7 @@ const ROUNDS_MAX: usize = 24;
 const SCRIPT: &str = "return redis.call(ARGV[1], KEYS[1], unpack(ARGV, 2))";
 /// After the faults have ended, a read may still meet a stale connection or an abandoned lock.
 const FINAL_READS_MAX: usize = 5;
-const WAIT_MAX: Duration = Duration::from_secs(300);
+const WAIT_MAX: Duration = Duration::from_mins(5);
 
 /// The pipelines of one round. Each running client holds a clone.
 type Round = Rc<RefCell<Vec<Vec<Operation>>>>;

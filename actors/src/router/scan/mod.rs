@@ -443,7 +443,7 @@ impl MergedListing {
         let (mut live, mut needs_quorum_read) = (Vec::new(), Vec::new());
         for (key, states) in seen {
             let agreed =
-                states.len() == replicas && states.windows(2).all(|two| two.first() == two.last());
+                states.len() == replicas && states.array_windows().all(|[one, next]| one == next);
             match states.first() {
                 _ if states.iter().any(|(_, is_live)| is_live.is_none()) => {
                     needs_quorum_read.push(key)

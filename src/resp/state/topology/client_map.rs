@@ -12,7 +12,7 @@ use tokio::time::Instant;
 /// each other primary, and was redirected if its map was stale.
 const INFORMED_SLOTS: u32 = 32;
 /// How long an informed client may still be scanning the primaries of its former map.
-const SCAN_GRACE: Duration = Duration::from_secs(600);
+const SCAN_GRACE: Duration = Duration::from_mins(10);
 
 /// Whether a client library may fail on a redirection to a node that its map has not listed. Lettuce
 /// refuses it, and phpredis, which sends no name, can crash.

@@ -26,7 +26,7 @@ struct RouterEntry {
 }
 
 /// Results by sequence number. Usually there is only one, from the router's last operation.
-type Results = SmallVec<[(u64, Option<Reply>); 1]>;
+type Results = SmallVec<(u64, Option<Reply>), 1>;
 
 /// Deserializes through a `Vec`, which does not trust the declared length for its allocation.
 fn deserialize_results<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Results, D::Error> {

@@ -40,7 +40,7 @@ impl RangeCheck {
             others.iter().map(|from| rows.get(*from).map(|row| row.stamp)).collect();
         let agreed = stamps.len() + 1 == range.voters().count()
             && range.majority().is_met_by(others.iter().map(|node| **node))
-            && stamps.windows(2).all(|pair| pair.first() == pair.last());
+            && stamps.array_windows().all(|[one, next]| one == next);
         let behind = mine < newest;
         let alone = stamps.iter().all(Option::is_none);
         if !(behind || cx.learner && (alone || !agreed)) {

@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 pub(super) struct VoteTally {
     replicas: usize,
     /// (node, whether it voted), sorted by node.
-    answers: SmallVec<[(NodeId, bool); 3]>,
+    answers: SmallVec<(NodeId, bool), 3>,
 }
 
 impl VoteTally {
