@@ -152,3 +152,39 @@ fn the_tables_of_a_failed_commit_stay_until_the_next_one() {
         assert_eq!(table_files(dir.path()), 1);
     }
 }
+
+/// The reclaimer rewrites one table after the other, and commits stall while a compaction waits.
+#[test]
+fn a_waiting_compaction_runs_before_the_next_rewrite() {
+    use simpledynamo_base::platform::{IS_PORTABLE, procfs, thread_id};
+    use std::{
+        sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
+        thread,
+    };
+    if IS_PORTABLE {
+        // Such a build cannot tell whether a thread waits.
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let tree = open(dir.path());
+    let is_handed_over = |_: &u32| {
+        let (waiter, has_run) = (AtomicUsize::new(0), AtomicBool::new(false));
+        thread::scope(|scope| {
+            let rewrite = tree.compacting.lock();
+            scope.spawn(|| {
+                waiter.store(thread_id(), SeqCst);
+                let _compaction = tree.compacting.lock();
+                has_run.store(true, SeqCst);
+            });
+            while procfs::is_sleeping(waiter.load(SeqCst)) != Some(true) {
+                thread::yield_now();
+            }
+            drop(rewrite);
+            let _next = tree.compacting.lock();
+            has_run.load(SeqCst)
+        })
+    };
+    // The waiter may once sleep for another reason, such as the allocator's lock.
+    let handovers = (0..100).filter(is_handed_over).count();
+    assert!(handovers >= 98, "the lock was handed over {handovers} times");
+}

@@ -19,7 +19,7 @@ use lsm_tree::{
     file::TABLES_FOLDER,
     table::Writer,
 };
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{FairMutex, Mutex, RwLock};
 use simpledynamo_base::common::open_files::{self, with_reserve_or_wait};
 use std::{
     collections::BTreeSet,
@@ -60,8 +60,9 @@ pub(super) struct Tree {
     /// The number of the last manifest, and the versions whose manifests have failed since the current
     /// one. The lock orders the commits.
     manifests: Mutex<(u64, Vec<Version>)>,
-    /// Must be held from the choice of tables until their replacement.
-    pub(super) compacting: Mutex<()>,
+    /// Must be held from the choice of tables until their replacement. It is fair, or a pass of the
+    /// reclaimer could keep out the compactor until commits stall.
+    pub(super) compacting: FairMutex<()>,
 }
 
 impl Tree {
@@ -112,7 +113,7 @@ impl Tree {
             current: RwLock::new(runs.collect()),
             retired: Mutex::default(),
             manifests: Mutex::new((found.id(), Vec::new())),
-            compacting: Mutex::default(),
+            compacting: FairMutex::default(),
         })
     }
 
