@@ -70,8 +70,8 @@ pub use siblings::RouterPart;
 /// How often timeouts are checked. A retry is late by half of this on average.
 const TICK: Duration = Duration::from_millis(5);
 
-/// A longer gap between ticks means that the process was stopped or starved of CPU. A flood of
-/// messages has the same effect, because mailboxes are drained before timers run.
+/// A longer gap between ticks means that the process was stopped or starved of CPU. Large
+/// batches of messages have the same effect, because timers run only between them.
 const STALL_THRESHOLD: Duration = Duration::from_millis(25);
 
 const TO_CLIENT: Route<'_> = Route::new(FlowActor::Router, FlowActor::Client);

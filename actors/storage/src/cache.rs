@@ -111,8 +111,7 @@ impl RecordCache {
         let entry = Entry::new(key, cached);
         if entry.bytes > self.entry_bytes_max {
             // The entry is too large to cache. A concurrent reader may have reserved the key's
-            // slot, and would fill it with the previous state. Removal cancels that reservation; an
-            // oversized insert would not.
+            // slot, and would fill it with the previous state. Removal cancels that reservation.
             self.cache.remove(key);
         } else {
             self.cache.insert(key.clone(), entry);

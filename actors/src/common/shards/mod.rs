@@ -133,8 +133,8 @@ impl<T> Shards<T> {
 /// Messages that a shard's actor handles before it yields.
 const YIELD_EVERY: u32 = 256;
 
-/// Makes an actor yield regularly. Actix drains a mailbox until it is empty, which starves other
-/// actors if another thread keeps filling it.
+/// Makes an actor yield regularly. Actix counts a whole batch as one message, so it would starve
+/// other actors if another thread keeps sending batches.
 #[derive(Debug, Default)]
 pub(crate) struct YieldCounter {
     is_threaded: bool,
@@ -142,7 +142,7 @@ pub(crate) struct YieldCounter {
 }
 
 impl YieldCounter {
-    /// `is_threaded`: whether other threads send to the actor. If not, the actor never yields.
+    /// `is_threaded`: whether other threads send to the actor. If not, nothing is counted.
     pub(crate) fn of(is_threaded: bool) -> YieldCounter {
         YieldCounter { is_threaded, taken: 0 }
     }
