@@ -18,23 +18,26 @@ PROFILES = {
 }
 
 
-def build_libraries(profile: str) -> dict[str, pathlib.Path]:
+def build_libraries(profile: str) -> tuple[dict[str, pathlib.Path], set[pathlib.Path]]:
+    """Returns the libraries that the program names, and the directories of all packages."""
     command = ["cargo", "build", "--quiet", f"--profile={profile}", "--message-format=json-render-diagnostics"]
     messages = map(json.loads, subprocess.check_output(command, cwd=BENCH.parent).splitlines())
-    return {
+    artifacts = [message for message in messages if message["reason"] == "compiler-artifact"]
+    libraries = {
         message["target"]["name"]: pathlib.Path(file)
-        for message in messages
+        for message in artifacts
         # Macros and build scripts have unoptimized copies of some libraries.
-        if message["reason"] == "compiler-artifact" and message["profile"]["opt_level"] != "0"
+        if message["profile"]["opt_level"] != "0"
         for file in message["filenames"]
         if file.endswith(".rlib") and message["target"]["name"] in LIBRARIES
     }
+    return libraries, {pathlib.Path(file).parent for message in artifacts for file in message["filenames"]}
 
 
 def build_program(profile: str) -> pathlib.Path:
     """Links the libraries of the server's build. Cargo would compile them again for this separate workspace."""
     program = TARGET / f"actor_calls_{profile}"
-    libraries = build_libraries(profile)
+    libraries, directories = build_libraries(profile)
     sources = [*BENCH.glob("actors/*.rs"), *BENCH.glob("actors/messages/*.rs")]
     inputs = [*libraries.values(), *sources, pathlib.Path(__file__)]
     if not program.exists() or any(file.stat().st_mtime > program.stat().st_mtime for file in inputs):
@@ -42,7 +45,8 @@ def build_program(profile: str) -> pathlib.Path:
         unfinished = TARGET / "actor_calls_new"
         command = ["rustc", "--edition=2024", *PROFILES[profile], "bench/actors/main.rs", "-o", str(unfinished)]
         command += [f"--extern={name}={file}" for name, file in libraries.items()]
-        subprocess.run([*command, f"-Ldependency={libraries['tokio'].parent}"], cwd=BENCH.parent, check=True)
+        command += [f"-Ldependency={directory}" for directory in sorted(directories)]
+        subprocess.run(command, cwd=BENCH.parent, check=True)
         unfinished.replace(program)
     return program
 
