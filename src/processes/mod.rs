@@ -131,8 +131,11 @@ pub fn processes(seed: u64) -> Processes {
 fn program(named: Option<PathBuf>) -> Result<PathBuf, Failure> {
     let beside = || {
         let me = std::env::current_exe().ok()?;
-        // Tests and examples are one directory below the binary.
-        me.ancestors().skip(1).take(2).map(|dir| dir.join("dynamo")).find(|path| path.is_file())
+        // Below the binary's directory, examples are in `examples`, and tests in
+        // `build/PACKAGE/HASH/out`.
+        let build = me.ancestors().nth(4).filter(|dir| dir.ends_with("build"));
+        let dirs = me.ancestors().skip(1).take(2).chain(build.and_then(|dir| dir.parent()));
+        dirs.map(|dir| dir.join("dynamo")).find(|path| path.is_file())
     };
     let found = named.or_else(|| std::env::var_os("DYNAMO").map(PathBuf::from)).or_else(beside);
     found.filter(|path| path.is_file()).ok_or_else(|| Failure {
