@@ -52,10 +52,17 @@ fn a_project_requires_the_versions_of_the_workspace() {
     assert_eq!(run_in(dir.path(), &["new", "shop"]).0, 0);
     let workspace = &manifest(Path::new(ROOT))["workspace"];
     let project = manifest(&dir.path().join("shop"));
-    assert_eq!(project["package"]["edition"], workspace["package"]["edition"]);
+    for field in ["edition", "rust-version"] {
+        assert_eq!(project["package"][field], workspace["package"][field]);
+    }
+    // The workspace may accept a range of versions, but it is tested with the locked one.
+    let lock = fs::read_to_string(Path::new(ROOT).join("Cargo.lock")).unwrap();
+    let lock: toml::Table = lock.parse().unwrap();
     for (name, dependency) in project["dependencies"].as_table().unwrap() {
         if name != "simpledynamo" {
-            let ours = workspace["dependencies"][name]["version"].as_str().unwrap();
+            let mut packages = lock["package"].as_array().unwrap().iter();
+            let locked = packages.find(|it| it["name"].as_str() == Some(name)).unwrap();
+            let ours = locked["version"].as_str().unwrap();
             let theirs = dependency["version"].as_str().unwrap();
             assert!(format!("{ours}.").starts_with(&format!("{theirs}.")), "{name}");
         }
