@@ -80,7 +80,6 @@ struct Fill {
 }
 
 /// Entry point of `examples/load.rs`.
-#[must_use]
 pub fn main() -> ExitCode {
     match run(Arguments::parse().command) {
         Ok(()) => ExitCode::SUCCESS,
