@@ -208,9 +208,11 @@ def redis_py_written_at_one_node_read_at_all():
 
 @check
 def redis_py_connection_pool_and_health_check():
-    pool = redis.ConnectionPool(
-        port=PORTS[2], protocol=PROTOCOL, health_check_interval=0.001, max_connections=16
-    )
+    pool = redis.ConnectionPool(port=PORTS[2], protocol=PROTOCOL, max_connections=8)
+    # redis-py misreads the replies if a health check falls into its pipelined handshake, also with Redis.
+    for connection in [pool.get_connection() for _ in range(8)]:
+        connection.health_check_interval = 0.001
+        pool.release(connection)
     wrong = []
 
     def work():
@@ -219,7 +221,7 @@ def redis_py_connection_pool_and_health_check():
             for _ in range(50):
                 mine.incr(key("pool"))
         except redis.RedisError as error:
-            wrong.append(error)
+            wrong.append(f"{type(error).__name__}: {error}")
 
     threads = [threading.Thread(target=work) for _ in range(8)]
     for thread in threads:
@@ -228,6 +230,7 @@ def redis_py_connection_pool_and_health_check():
         thread.join()
     equal(wrong, [])
     equal(r.get(key("pool")), "400")
+    assert pool.get_connection().next_health_check > 0, "the health checks are off"
     pool.disconnect()
 
 
