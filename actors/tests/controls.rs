@@ -240,7 +240,7 @@ const SLOW_SEEDS: usize = 60;
 
 /// The controls of the slow profile, each with its first seed and its symptom. Every 24th seed has
 /// the same kind of slowness.
-const SLOW_CONTROLS: [(Rule, u64, &str); 10] = [
+const SLOW_CONTROLS: [(Rule, u64, &str); 11] = [
     (Rule::PassesPaced, 4, "passes of anti-entropy"),
     (Rule::WritersThrottled, 5, "the backlog of the sweep"),
     (Rule::ResultsKept, 6, "without a fault"),
@@ -251,6 +251,7 @@ const SLOW_CONTROLS: [(Rule, u64, &str); 10] = [
     (Rule::GuardAfterWait, 11, "doubled by retries"),
     (Rule::RecentFirst, 11, "doubled by retries"),
     (Rule::HeldRequestsStay, 19, "without a fault"),
+    (Rule::SlowRecoveryAwaited, 1_167, "without a fault"),
 ];
 
 #[test]

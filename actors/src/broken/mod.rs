@@ -272,6 +272,8 @@ rules! {
     QueueDelaysReported,
     /// One member's stalls prolong a survey only up to a limit. Disabled: by six times their length.
     SurveyWaitLimited,
+    /// A long stall of a recovery fails its waiters only during an outage. Disabled: it always does.
+    SlowRecoveryAwaited,
 }
 
 impl Rule {
@@ -377,6 +379,7 @@ impl Rule {
             | Rule::QueueDelaysCount
             | Rule::QueueDelaysReported
             | Rule::SurveyWaitLimited
+            | Rule::SlowRecoveryAwaited
             | Rule::DurableSeat => &[Replication::Chain],
         }
     }

@@ -74,10 +74,12 @@ impl Router {
         replicas.iter().filter(is_trusted).count() < quorum
     }
 
-    /// Frees the window if a new suspicion may have left keys without a quorum.
-    pub(super) fn free_window_in_outage(&self) {
+    /// Notes whether keys may have no quorum. If so, a new suspicion frees the window.
+    pub(super) fn note_outage(&self, is_new_suspicion: bool) {
         let tolerated = self.settings.ring.replicas().saturating_sub(self.settings.write_quorum);
-        if self.suspected.len() > tolerated {
+        let is_outage = self.suspected.len() > tolerated;
+        self.deps.node.admission.set_outage(is_outage);
+        if is_outage && is_new_suspicion {
             self.deps.node.admission.expire_permits();
         }
     }

@@ -632,9 +632,7 @@ impl Handler<LivenessChanged> for Router {
             Liveness::Suspected => self.suspected.insert(changed.node),
             Liveness::Trusted | Liveness::Me => self.suspected.remove(&changed.node),
         };
-        if changed.liveness == Liveness::Suspected {
-            self.free_window_in_outage();
-        }
+        self.note_outage(changed.liveness == Liveness::Suspected);
         self.list_silent_peers();
     }
 }

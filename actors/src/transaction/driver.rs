@@ -82,7 +82,7 @@ pub(super) enum WaitState {
     Waited,
     /// A recovery has run since the last backoff, which can then be short.
     Recovered,
-    /// A stalled recovery has outlasted the time limit, which ends all retries.
+    /// A hopeless recovery has outlasted the time limit, which ends all retries.
     Blocked,
     /// The batch has optional groups, and has reached their limit on a wait.
     GivenUp,
@@ -126,6 +126,7 @@ pub(crate) struct TxnDriver {
     /// The wait for admission, until the first request has reported it.
     pub(super) admission_wait: Cell<Duration>,
     answered: Cell<u64>,
+    has_failed_request: Cell<bool>,
     /// The sum of the latencies of the answered requests.
     latency: Cell<Duration>,
     pub(super) fastest: Cell<Duration>,
@@ -152,6 +153,7 @@ impl TransactionsInner {
             long_script: RefCell::default(),
             admission_wait: Cell::default(),
             answered: Cell::default(),
+            has_failed_request: Cell::default(),
             latency: Cell::default(),
             fastest: Cell::new(Duration::MAX),
             doubt: Cell::default(),
@@ -174,7 +176,7 @@ impl Registers for TxnDriver {
         let has_no_values = commands.iter().all(|(_, command)| reads_fingerprint(command));
         let window = || if has_no_values { BATCH_KEYS_MAX } else { self.window.get().requests() };
         let ends = commands.into_iter().map(|(key, command)| self.execute(key, command, None));
-        let ends = ends.map(|end| end.inspect(|_| self.answered.update(|count| count + 1)));
+        let ends = ends.map(|end| end.inspect(|answer| self.note_end(answer)));
         let least = self.window_min.get();
         // Votes must not wait for each other, because the age of their reads has just been checked.
         let share =
@@ -314,12 +316,12 @@ impl Registers for TxnDriver {
         let limit = if is_known { Progress::Stalled } else { Progress::Stuck };
         let recovery = self.shared.join_recovery(txn, primary, blocked.to_vec(), deadline, limit);
         let end = match has_stalled && is_known && deadline <= joined {
-            true => Some(RecoveryEnd::Stalled),
+            true => Some(RecoveryEnd::Hopeless),
             false => self.unless_given_up(true, recovery).await,
         };
         match end {
             None => return,
-            Some(RecoveryEnd::Stalled) => {
+            Some(RecoveryEnd::Hopeless) => {
                 let primary = std::slice::from_ref(primary);
                 self.shared.unrecoverable.borrow_mut().insert(primary, Instant::now());
                 return self.enter(WaitState::Blocked);
@@ -396,6 +398,17 @@ impl TxnDriver {
     /// The number of requests that have ended.
     pub(super) fn answered(&self) -> u64 {
         self.answered.get()
+    }
+
+    pub(super) fn has_failed_request(&self) -> bool {
+        self.has_failed_request.get()
+    }
+
+    fn note_end(&self, answer: &KeyAnswer) {
+        self.answered.update(|count| count + 1);
+        if matches!(answer, KeyAnswer::NotApplied(_) | KeyAnswer::Unknown(_)) {
+            self.has_failed_request.set(true);
+        }
     }
 
     pub(super) fn mean_latency(&self) -> Duration {

@@ -162,7 +162,7 @@ pub(crate) struct TransactionsInner {
     rng: Cell<u64>,
     queue: RefCell<TxnQueue>,
     contended: RefCell<RecentKeys>,
-    /// The primary keys of the attempts whose stalled recovery has recently failed a request.
+    /// The primary keys of the attempts whose hopeless recovery has recently failed a waiter.
     unrecoverable: RefCell<RecentKeys>,
     /// The keys that batches have declared within [`CLEANUP_BATCH_DELAY`].
     declared: RefCell<RecentKeys>,

@@ -5,11 +5,14 @@
 //! lease while it works, so the recoveries of other nodes wait too, and then find nothing to do.
 //!
 //! All requests of a node that one attempt blocks share one task, which outlives them. If its
-//! requests get no answers, the recovery is *stalled* and frees its lease. If that lasts, its waiters
-//! leave at their own deadlines.
+//! requests get no answers, the recovery is *stalled* and frees its lease. Once a key seems to have
+//! no quorum, its waiters leave at their own deadlines.
 
 use super::{LEFTOVERS_MAX, TransactionsInner, driver::TxnDriver};
-use crate::common::ordered_watch::OrderedWatch;
+use crate::{
+    broken::{Rule, is_broken},
+    common::ordered_watch::OrderedWatch,
+};
 use simpledynamo_data::{
     operation::{TxnReply, TxnStep},
     value::{
@@ -35,8 +38,8 @@ pub(super) enum RecoveryEnd {
     Needless,
     /// This node has tried to finish the attempt.
     Tried,
-    /// The recovery is stalled, and the waiter's deadline has passed.
-    Stalled,
+    /// The recovery will probably fail, and the waiter's deadline has passed.
+    Hopeless,
 }
 
 /// A request that an attempt blocks.
@@ -51,9 +54,10 @@ struct Waiter {
 pub(super) enum Progress {
     #[default]
     Working,
-    /// No request has ended for a while, as during a failover.
+    /// No request has ended for a while, as during a failover or an overload.
     Stalled,
-    /// The stall has lasted half a deadline, so a key probably has no quorum.
+    /// A request of this round has failed, or the stall has lasted half a deadline during an outage.
+    /// A key probably has no quorum.
     Stuck,
 }
 
@@ -117,8 +121,14 @@ impl TransactionsInner {
         async move {
             tokio::select! {
                 biased;
-                end = end => if end.is_ok() { RecoveryEnd::Needless } else { RecoveryEnd::Tried },
-                () = gives_up => RecoveryEnd::Stalled,
+                end = end => match end {
+                    Ok(()) => RecoveryEnd::Needless,
+                    Err(_) if recovery.is_stuck() && deadline <= Instant::now() => {
+                        RecoveryEnd::Hopeless
+                    }
+                    Err(_) => RecoveryEnd::Tried,
+                },
+                () = gives_up => RecoveryEnd::Hopeless,
             }
         }
     }
@@ -155,6 +165,18 @@ fn first_keys(waiters: &[Waiter]) -> BTreeSet<Key> {
 }
 
 impl Recovery {
+    fn is_stuck(&self) -> bool {
+        *self.progress.borrow() == Progress::Stuck
+    }
+
+    fn report(&self, driver: &TxnDriver, progress: Progress) {
+        self.progress.send_replace(if driver.has_failed_request() {
+            Progress::Stuck
+        } else {
+            progress
+        });
+    }
+
     /// Answers and removes the waiters whose keys are known to need no recovery of `txn`.
     async fn release_finished(&self, driver: &TxnDriver, txn: TxnId, waiters: &mut Vec<Waiter>) {
         let keys = first_keys(waiters);
@@ -175,7 +197,7 @@ impl Recovery {
         }
     }
 
-    /// Runs the driver's requests, and notes whether they stall.
+    /// Runs the driver's requests, and notes whether they stall or fail.
     async fn watch<T>(&self, driver: &TxnDriver, requests: impl Future<Output = T>) -> T {
         let mut requests = pin!(requests);
         loop {
@@ -185,7 +207,7 @@ impl Recovery {
                 poll => poll.map(Some),
             });
             let result = self.await_answer(driver, next_answer).await;
-            self.progress.send_replace(Progress::Working);
+            self.report(driver, Progress::Working);
             if let Some(result) = result {
                 return result;
             }
@@ -199,11 +221,14 @@ impl Recovery {
         }
         // The recoveries of other nodes can then find out the same for their waiters.
         driver.lease.release();
-        self.progress.send_replace(Progress::Stalled);
+        self.report(driver, Progress::Stalled);
         if let Ok(result) = timeout(driver.shared.deadline() / 2, &mut answer).await {
             return result;
         }
-        self.progress.send_replace(Progress::Stuck);
+        // Without an outage, the requests may only be slow.
+        if driver.shared.admission.is_outage() || is_broken(Rule::SlowRecoveryAwaited) {
+            self.report(driver, Progress::Stuck);
+        }
         answer.await
     }
 }
@@ -257,24 +282,47 @@ mod tests {
     }
 
     #[test]
-    fn a_stall_counts_from_the_last_request_that_has_ended() {
+    fn a_round_that_ends_with_a_failure_fails_only_its_overdue_waiters() {
+        with_one_blocking_thread(async |transactions| {
+            tokio::time::pause();
+            let shared = &transactions.0;
+            let too_long = Key::from("k".repeat(1 << 20).as_str());
+            let [overdue, recent] = [0, 3_600].map(|seconds| {
+                let deadline = Instant::now() + Duration::from_secs(seconds);
+                let blocked = vec![too_long.clone()];
+                shared.join_recovery(TxnId(1, 4), &too_long, blocked, deadline, Progress::Stuck)
+            });
+            assert!(matches!(recent.await, RecoveryEnd::Tried));
+            assert!(matches!(overdue.await, RecoveryEnd::Hopeless));
+        });
+    }
+
+    #[test]
+    fn a_stall_counts_from_the_last_answer_and_only_a_failure_lasts() {
         with_one_blocking_thread(async |transactions| {
             tokio::time::pause();
             let (shared, recovery) = (&transactions.0, Recovery::default());
             let (deadline, step) = (shared.deadline(), Duration::from_millis(5));
             let driver = shared.driver(false, deadline);
-            let too_long = Key::from("k".repeat(1 << 20).as_str());
+            let read = async |key: &str| {
+                driver.execute_all(vec![(key.into(), TxnStep::Read.into())]).await;
+                sleep(step).await;
+            };
             let progress = &recovery.progress;
             let requests = async {
-                for _ in 0..2 {
-                    for _ in 0..2 {
-                        driver.execute_all(vec![(too_long.clone(), TxnStep::Inspect.into())]).await;
-                        sleep(step).await;
-                    }
+                for (is_outage, end) in [(true, Progress::Stuck), (false, Progress::Stalled)] {
+                    shared.admission.set_outage(is_outage);
+                    read("large").await;
+                    read("large").await;
                     assert!(*progress.borrow() == Progress::Working);
                     sleep(driver.patience()).await;
                     assert!(*progress.borrow() == Progress::Stalled);
                     sleep(deadline / 2).await;
+                    assert!(*progress.borrow() == end);
+                }
+                let too_long = "k".repeat(1 << 20);
+                for key in [&too_long, "large"] {
+                    read(key).await;
                     assert!(*progress.borrow() == Progress::Stuck);
                 }
             };

@@ -92,9 +92,10 @@ fn a_head_with_a_slow_disk_removes_no_healthy_member() {
 
 #[test]
 #[ignore = "long tier"]
-fn transactions_keep_waiting_for_a_slow_recovery_that_has_resumed() {
-    // One request of a recovery takes over half a deadline, and ends before its waiter's deadline.
-    for seed in [1_000_015, 1_000_383, 2_819_734_567] {
+fn transactions_keep_waiting_for_a_slow_recovery() {
+    // One request of a recovery takes over half a deadline. It ends before its waiter's deadline in
+    // the first three seeds, and after it in the others.
+    for seed in [1_000_015, 1_000_383, 2_819_734_567, 1_167, 3_583_151_167] {
         let outcome = Case::draw_slow(seed).replicated(Replication::Chain).run();
         assert!(outcome.verdict.is_ok(), "{outcome}");
     }

@@ -129,10 +129,12 @@ fn a_scan_alone_makes_a_chain_replace_its_dead_tail() -> Result<(), Failure> {
     Ok(())
 }
 
-/// An abandoned attempt has locked keys that have a quorum, and names one that has lost it.
+/// An abandoned attempt has locked keys that have a quorum, and names one that has lost it. Two
+/// replicas of that key are dead, or only their disks hang, so that no node is suspected.
 #[test]
 fn waiters_share_a_recovery_that_cannot_finish() -> Result<(), Failure> {
-    for replication in [Replication::Quorum, Replication::Chain] {
+    use Replication::{Chain, Quorum};
+    for (replication, disks_hang) in [(Quorum, false), (Chain, false), (Quorum, true)] {
         let config = Config { replication, ..Config::new(1) };
         let deadline = config.deadline;
         let mut t = config.start().strict();
@@ -153,7 +155,13 @@ fn waiters_share_a_recovery_that_cannot_finish() -> Result<(), Failure> {
             let vote = step(&mut t, &key.to_string(), TxnStep::Vote { intent, seen: 0 })?;
             assert!(matches!(vote, TxnReply::Yes { .. }));
         }
-        dead.iter().for_each(|node| t.crash(*node));
+        for node in dead {
+            if disks_hang {
+                t.disk(node).slow(30 * deadline..31 * deadline);
+            } else {
+                t.crash(node);
+            }
+        }
         t.advance(Duration::from_secs(1))?;
 
         let outcomes = Rc::<RefCell<Vec<Outcome>>>::default();

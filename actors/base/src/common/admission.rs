@@ -61,6 +61,7 @@ impl State {
 struct Shared {
     state: Mutex<State>,
     has_waiters: AtomicBool,
+    is_outage: AtomicBool,
     request_timeout: Duration,
     deadline: Duration,
     clock: Clock,
@@ -142,9 +143,17 @@ impl AdmissionControl {
             round_trip: Duration::ZERO,
             fastest_sync: None,
         });
-        let has_waiters = AtomicBool::new(false);
-        let shared =
-            Shared { state, has_waiters, request_timeout, deadline, clock, peers, metrics };
+        let (has_waiters, is_outage) = Default::default();
+        let shared = Shared {
+            state,
+            has_waiters,
+            is_outage,
+            request_timeout,
+            deadline,
+            clock,
+            peers,
+            metrics,
+        };
         AdmissionControl(Arc::new(shared))
     }
 
@@ -160,6 +169,16 @@ impl AdmissionControl {
     #[must_use]
     pub fn has_waiters(&self) -> bool {
         self.0.has_waiters.load(Ordering::Relaxed)
+    }
+
+    /// Whether so many nodes are suspected that a key may have no quorum.
+    #[must_use]
+    pub fn is_outage(&self) -> bool {
+        self.0.is_outage.load(Ordering::Relaxed)
+    }
+
+    pub fn set_outage(&self, is_outage: bool) {
+        self.0.is_outage.store(is_outage, Ordering::Relaxed);
     }
 
     /// See [`AdmissionQueue::charge`].
