@@ -185,8 +185,8 @@ fn a_lost_page_fails_only_the_commands_that_need_it() -> Result<(), Failure> {
 #[test]
 #[ignore = "long tier"]
 fn the_stored_contents_decide_pairs_with_many_unknown_outcomes() {
-    // The plain search gives up on five pairs of this run.
-    let case = Case::draw(60_004_489);
+    // The plain search gives up on four pairs of this run.
+    let case = Case::draw(60_004_489).replicated(Replication::Quorum);
     let outcome = case.run();
     assert!(case.is_paged() && outcome.verdict.is_ok(), "{outcome}");
     assert_eq!(outcome.undecided, 0);
