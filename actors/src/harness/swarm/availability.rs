@@ -9,6 +9,9 @@
 //! Exempt are operations whose client vanished, writes to a chain with a nearly full disk, and
 //! writes in runs with very large values, whose results are too large to record for a retry.
 //! Runs with transactions require replies only while no node is disturbed.
+//!
+//! Only simulations shorten a request's lifetime, to collect tombstones sooner. A link with little
+//! bandwidth can raise the time-outs beyond that lifetime, so an operation that outlasts it is exempt.
 
 use super::{case::Case, fault::Fault, inject::InjectorState};
 use crate::harness::{
@@ -19,6 +22,7 @@ use crate::harness::{
 use simpledynamo_protocol::{
     checker::history::{Operation, Outcome},
     ring::NodeId,
+    routing::{GRACE_MIN, request_lifetime},
 };
 use std::{collections::BTreeSet, time::Duration};
 
@@ -47,6 +51,16 @@ pub(super) fn has_time(case: &Case) -> bool {
     case.config.deadline >= case.config.request_timeout * 20
 }
 
+/// The lifetime of requests in microseconds, if it is shortened and a link has little bandwidth.
+fn scarce_lifetime(case: &Case) -> Option<u64> {
+    let grace = case.config.tombstone_grace;
+    let has_narrow_link = case.selected().any(|(_, scheduled)| {
+        matches!(scheduled.fault, Fault::Link { action: LinkAction::Bandwidth(_), .. })
+    });
+    (grace < GRACE_MIN && has_narrow_link)
+        .then(|| micros(request_lifetime(case.config.deadline, grace)))
+}
+
 /// Returns the number of operations that had to succeed, or describes the first one that did not.
 pub(super) fn check(
     case: &Case,
@@ -57,7 +71,7 @@ pub(super) fn check(
     if !guarantees_replies(case) {
         return Ok(0);
     }
-    let (mut required, wire) = (0, world.wire.borrow());
+    let (mut required, wire, lifetime) = (0, world.wire.borrow(), scarce_lifetime(case));
     for (index, (node, operation)) in operations.iter().enumerate() {
         let from = operation.call.saturating_sub(micros(MARGIN));
         let to = operation.returned.unwrap_or(u64::MAX);
@@ -74,7 +88,9 @@ pub(super) fn check(
         // Without a front end, a client does not wait for a delivery that has locked its entity.
         let may_be_locked =
             may_be_locked || (case.has_entities() && operation.outcome == Outcome::NotApplied);
+        let has_expired = broken > 0 && lifetime.is_some_and(|it| to - operation.call > it);
         if disturbed(node)
+            || has_expired
             || may_be_locked
             || world.clients.dropped.contains(&index)
             || broken > usize::from(!has_one_replica)
@@ -133,5 +149,18 @@ mod tests {
             assert_eq!(tried, 2, "quiet cases of {}", replication.name());
         }
         Ok(())
+    }
+
+    /// The coordinator's uplink is full, and it backs off for several round trips of a second.
+    #[test]
+    #[ignore = "long tier"]
+    fn an_operation_that_outlasts_a_short_lifetime_succeeds_with_the_real_one() {
+        let mut case = Case::draw(753_270_504);
+        for is_shortened in [true, false] {
+            assert_eq!(scarce_lifetime(&case).is_some(), is_shortened);
+            let outcome = case.run();
+            assert!(outcome.verdict.is_ok() && outcome.owed > 0, "{outcome}");
+            case.config.tombstone_grace = 60 * GRACE_MIN;
+        }
     }
 }
