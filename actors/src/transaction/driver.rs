@@ -294,7 +294,8 @@ impl Registers for TxnDriver {
         let keeps_lease = self.long_script.borrow().is_some()
             || (self.lease.is_for_large_transaction() && !txn.is_reservation());
         if !self.shared.is_upgraded() || keeps_lease {
-            return transaction::resolve(self, txn, primary, blocked).await;
+            transaction::resolve(self, txn, primary, blocked).await;
+            return;
         }
         // A batch that has queued behind a failed one need not wait a whole deadline to learn the same.
         let is_known = self.shared.unrecoverable.borrow().contains(primary, Instant::now());

@@ -21,7 +21,14 @@ use simpledynamo_data::{
     },
 };
 use simpledynamo_protocol::transaction::{self, KeyAnswer, Registers, limits::BATCH_KEYS_MAX};
-use std::{cell::RefCell, collections::BTreeSet, future::poll_fn, pin::pin, rc::Rc, task::Poll};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeSet,
+    future::poll_fn,
+    pin::pin,
+    rc::Rc,
+    task::Poll,
+};
 use tokio::{
     sync::{oneshot, watch},
     task::spawn_local,
@@ -56,8 +63,8 @@ pub(super) enum Progress {
     Working,
     /// No request has ended for a while, as during a failover or an overload.
     Stalled,
-    /// A request of this round has failed, or the stall has lasted half a deadline during an outage.
-    /// A key probably has no quorum.
+    /// The stall follows a failure, or has lasted half a deadline during an outage. A key probably
+    /// has no quorum.
     Stuck,
 }
 
@@ -65,6 +72,8 @@ pub(super) enum Progress {
 pub(super) struct Recovery {
     /// The waiters for the next round.
     waiters: RefCell<Vec<Waiter>>,
+    /// Whether the last round has ended without the attempt's outcome.
+    is_undecided: Cell<bool>,
     progress: watch::Sender<Progress>,
     progress_watch: Rc<OrderedWatch<Progress>>,
 }
@@ -73,7 +82,12 @@ impl Default for Recovery {
     fn default() -> Recovery {
         let (progress, receiver) = watch::channel(Progress::default());
         let progress_watch = Rc::new(OrderedWatch::new(receiver));
-        Recovery { waiters: RefCell::default(), progress, progress_watch }
+        Recovery {
+            waiters: RefCell::default(),
+            is_undecided: Cell::default(),
+            progress,
+            progress_watch,
+        }
     }
 }
 
@@ -123,7 +137,7 @@ impl TransactionsInner {
                 biased;
                 end = end => match end {
                     Ok(()) => RecoveryEnd::Needless,
-                    Err(_) if recovery.is_stuck() && deadline <= Instant::now() => {
+                    Err(_) if recovery.is_undecided.get() && deadline <= Instant::now() => {
                         RecoveryEnd::Hopeless
                     }
                     Err(_) => RecoveryEnd::Tried,
@@ -151,9 +165,9 @@ impl TransactionsInner {
             }
             let blocked = Vec::from_iter(waiters.iter().flat_map(|it| it.blocked.iter().cloned()));
             if !blocked.is_empty() {
-                recovery
-                    .watch(&driver, transaction::resolve(&driver, txn, &primary, &blocked))
-                    .await;
+                let resolve = transaction::resolve(&driver, txn, &primary, &blocked);
+                let is_decided = recovery.watch(&driver, resolve).await;
+                recovery.is_undecided.set(!is_decided);
             }
         }
         self.recoveries.borrow_mut().remove(&txn);
@@ -165,18 +179,6 @@ fn first_keys(waiters: &[Waiter]) -> BTreeSet<Key> {
 }
 
 impl Recovery {
-    fn is_stuck(&self) -> bool {
-        *self.progress.borrow() == Progress::Stuck
-    }
-
-    fn report(&self, driver: &TxnDriver, progress: Progress) {
-        self.progress.send_replace(if driver.has_failed_request() {
-            Progress::Stuck
-        } else {
-            progress
-        });
-    }
-
     /// Answers and removes the waiters whose keys are known to need no recovery of `txn`.
     async fn release_finished(&self, driver: &TxnDriver, txn: TxnId, waiters: &mut Vec<Waiter>) {
         let keys = first_keys(waiters);
@@ -197,7 +199,7 @@ impl Recovery {
         }
     }
 
-    /// Runs the driver's requests, and notes whether they stall or fail.
+    /// Runs the driver's requests, and notes whether they stall.
     async fn watch<T>(&self, driver: &TxnDriver, requests: impl Future<Output = T>) -> T {
         let mut requests = pin!(requests);
         loop {
@@ -207,7 +209,7 @@ impl Recovery {
                 poll => poll.map(Some),
             });
             let result = self.await_answer(driver, next_answer).await;
-            self.report(driver, Progress::Working);
+            self.progress.send_replace(Progress::Working);
             if let Some(result) = result {
                 return result;
             }
@@ -221,14 +223,20 @@ impl Recovery {
         }
         // The recoveries of other nodes can then find out the same for their waiters.
         driver.lease.release();
-        self.report(driver, Progress::Stalled);
-        if let Ok(result) = timeout(driver.shared.deadline() / 2, &mut answer).await {
-            return result;
+        let mut is_stuck = driver.has_failed_request() || self.is_undecided.get();
+        let mut wait = driver.shared.deadline() / 2;
+        if !is_stuck {
+            self.progress.send_replace(Progress::Stalled);
         }
-        // Without an outage, the requests may only be slow.
-        if driver.shared.admission.is_outage() || is_broken(Rule::SlowRecoveryAwaited) {
-            self.report(driver, Progress::Stuck);
+        while !is_stuck {
+            if let Ok(result) = timeout(wait, &mut answer).await {
+                return result;
+            }
+            // Without an outage, the requests may only be slow.
+            is_stuck = driver.shared.admission.is_outage() || is_broken(Rule::SlowRecoveryAwaited);
+            wait = driver.patience();
         }
+        self.progress.send_replace(Progress::Stuck);
         answer.await
     }
 }
@@ -282,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_that_ends_with_a_failure_fails_only_its_overdue_waiters() {
+    fn a_round_without_an_outcome_fails_only_its_overdue_waiters() {
         with_one_blocking_thread(async |transactions| {
             tokio::time::pause();
             let shared = &transactions.0;
@@ -298,35 +306,79 @@ mod tests {
     }
 
     #[test]
-    fn a_stall_counts_from_the_last_answer_and_only_a_failure_lasts() {
+    fn a_round_with_an_outcome_fails_no_waiter_although_a_request_has_failed() {
         with_one_blocking_thread(async |transactions| {
             tokio::time::pause();
-            let (shared, recovery) = (&transactions.0, Recovery::default());
-            let (deadline, step) = (shared.deadline(), Duration::from_millis(5));
-            let driver = shared.driver(false, deadline);
-            let read = async |key: &str| {
-                driver.execute_all(vec![(key.into(), TxnStep::Read.into())]).await;
-                sleep(step).await;
-            };
-            let progress = &recovery.progress;
-            let requests = async {
-                for (is_outage, end) in [(true, Progress::Stuck), (false, Progress::Stalled)] {
-                    shared.admission.set_outage(is_outage);
-                    read("large").await;
-                    read("large").await;
-                    assert!(*progress.borrow() == Progress::Working);
-                    sleep(driver.patience()).await;
-                    assert!(*progress.borrow() == Progress::Stalled);
-                    sleep(deadline / 2).await;
-                    assert!(*progress.borrow() == end);
-                }
-                let too_long = "k".repeat(1 << 20);
-                for key in [&too_long, "large"] {
-                    read(key).await;
-                    assert!(*progress.borrow() == Progress::Stuck);
-                }
-            };
-            recovery.watch(&driver, requests).await;
+            let (txn, primary) = (TxnId(1, 4), Key::from("large"));
+            let blocked = vec![Key::from("k".repeat(1 << 20).as_str())];
+            let end = transactions.0.join_recovery(
+                txn,
+                &primary,
+                blocked,
+                Instant::now(),
+                Progress::Stuck,
+            );
+            assert!(matches!(end.await, RecoveryEnd::Tried));
+        });
+    }
+
+    /// Watches `requests`, which get a recovery and its driver.
+    fn watch_requests(requests: impl AsyncFnOnce(&Recovery, &TxnDriver)) {
+        with_one_blocking_thread(async |transactions| {
+            tokio::time::pause();
+            let recovery = Recovery::default();
+            let driver = transactions.0.driver(false, transactions.0.deadline());
+            recovery.watch(&driver, requests(&recovery, &driver)).await;
+        });
+    }
+
+    /// Reads a key, and lets the recovery notice the answer.
+    async fn read(driver: &TxnDriver, key: &str) {
+        driver.execute_all(vec![(key.into(), TxnStep::Read.into())]).await;
+        sleep(Duration::from_millis(5)).await;
+    }
+
+    #[test]
+    fn a_long_stall_is_stuck_only_during_an_outage() {
+        watch_requests(async |recovery, driver| {
+            let progress = || *recovery.progress.borrow();
+            for (is_outage, end) in [(true, Progress::Stuck), (false, Progress::Stalled)] {
+                driver.shared.admission.set_outage(is_outage);
+                read(driver, "large").await;
+                read(driver, "large").await;
+                assert!(progress() == Progress::Working);
+                sleep(driver.patience()).await;
+                assert!(progress() == Progress::Stalled);
+                sleep(driver.shared.deadline() / 2).await;
+                assert!(progress() == end);
+            }
+            driver.shared.admission.set_outage(true);
+            sleep(driver.patience()).await;
+            assert!(progress() == Progress::Stuck, "a late suspicion counts too");
+        });
+    }
+
+    #[test]
+    fn a_failed_request_counts_only_during_a_stall() {
+        watch_requests(async |recovery, driver| {
+            for key in ["k".repeat(1 << 20).as_str(), "large"] {
+                read(driver, key).await;
+                assert!(driver.has_failed_request());
+                assert!(*recovery.progress.borrow() == Progress::Working);
+                sleep(driver.patience()).await;
+                assert!(*recovery.progress.borrow() == Progress::Stuck);
+            }
+        });
+    }
+
+    #[test]
+    fn a_stall_after_a_round_without_an_outcome_is_stuck_at_once() {
+        watch_requests(async |recovery, driver| {
+            recovery.is_undecided.set(true);
+            read(driver, "large").await;
+            assert!(*recovery.progress.borrow() == Progress::Working);
+            sleep(driver.patience()).await;
+            assert!(*recovery.progress.borrow() == Progress::Stuck);
         });
     }
 }

@@ -154,7 +154,9 @@ pub trait Registers: Sized {
     /// Recovers an attempt that blocks keys, by [`resolve`]. An implementation may first wait for
     /// the attempt's router, and do nothing if that has finished the attempt.
     fn recover(&self, txn: TxnId, primary: &Key, blocked: &[Key]) -> impl Future<Output = ()> {
-        resolve(self, txn, primary, blocked)
+        async move {
+            resolve(self, txn, primary, blocked).await;
+        }
     }
 
     /// Notes that an attempt has its results, and goes on to commit them.

@@ -88,11 +88,16 @@ pub async fn recover(registers: &impl Registers, key: &Key, locked: &LockedKey, 
     }
 }
 
-/// Determines the outcome of an attempt that blocks the keys `blocked`, and finishes it.
-pub async fn resolve(registers: &impl Registers, txn: TxnId, primary: &Key, blocked: &[Key]) {
+/// Determines the outcome of an attempt that blocks the keys `blocked`, and finishes it. Returns
+/// false if the outcome depends on a key that did not answer.
+pub async fn resolve(
+    registers: &impl Registers,
+    txn: TxnId,
+    primary: &Key,
+    blocked: &[Key],
+) -> bool {
     if !txn.is_reservation() {
-        outcome(registers, txn, primary, blocked).await;
-        return;
+        return outcome(registers, txn, primary, blocked).await.is_some();
     }
     // A reservation is simply released. The primary key's reply lists the other keys.
     for answer in release(registers, txn, &known_keys(primary, blocked)).await {
@@ -100,6 +105,7 @@ pub async fn resolve(registers: &impl Registers, txn: TxnId, primary: &Key, bloc
             release(registers, txn, &keys).await;
         }
     }
+    true
 }
 
 fn known_keys(primary: &Key, blocked: &[Key]) -> Vec<Key> {
