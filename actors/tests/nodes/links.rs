@@ -10,6 +10,7 @@ use simpledynamo_actors::{
 };
 use simpledynamo_protocol::{
     checker::history::Outcome, command::Command, message::status::Condition, record::Key,
+    routing::GRACE_MIN,
 };
 use std::time::Duration;
 
@@ -216,4 +217,13 @@ fn writers_that_fill_all_links_keep_making_progress() -> Result<(), Failure> {
     t.advance(ms(30_000))?;
     assert!(writers.written.get() > 200, "only {} writes", writers.written.get());
     Ok(())
+}
+
+/// The coordinator's uplink is full, and it backs off for several round trips of a second. With
+/// this seed's own short `tombstone_grace`, a request expires.
+#[test]
+#[ignore = "long tier"]
+fn a_request_with_its_real_lifetime_outlasts_the_backoff_on_a_narrow_link() {
+    let outcome = Case::draw(753_270_504).with_tombstone_grace(60 * GRACE_MIN).run();
+    assert!(outcome.verdict.is_ok() && outcome.owed > 0, "{outcome}");
 }

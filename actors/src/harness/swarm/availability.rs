@@ -10,8 +10,9 @@
 //! writes in runs with very large values, whose results are too large to record for a retry.
 //! Runs with transactions require replies only while no node is disturbed.
 //!
-//! Only simulations shorten a request's lifetime, to collect tombstones sooner. A link with little
-//! bandwidth can raise the time-outs beyond that lifetime, so an operation that outlasts it is exempt.
+//! Only simulations shorten a request's lifetime, to collect tombstones sooner. A voter's link with
+//! little bandwidth can raise the time-outs beyond that lifetime, so an operation that outlasts it
+//! during such a fault is exempt.
 
 use super::{case::Case, fault::Fault, inject::InjectorState};
 use crate::harness::{
@@ -51,14 +52,11 @@ pub(super) fn has_time(case: &Case) -> bool {
     case.config.deadline >= case.config.request_timeout * 20
 }
 
-/// The lifetime of requests in microseconds, if it is shortened and a link has little bandwidth.
-fn scarce_lifetime(case: &Case) -> Option<u64> {
+/// Whether the operation has ended after a lifetime that no valid configuration has.
+fn has_outlasted_short_lifetime(case: &Case, operation: &Operation) -> bool {
     let grace = case.config.tombstone_grace;
-    let has_narrow_link = case.selected().any(|(_, scheduled)| {
-        matches!(scheduled.fault, Fault::Link { action: LinkAction::Bandwidth(_), .. })
-    });
-    (grace < GRACE_MIN && has_narrow_link)
-        .then(|| micros(request_lifetime(case.config.deadline, grace)))
+    let lifetime = micros(request_lifetime(case.config.deadline, grace));
+    grace < GRACE_MIN && operation.returned.is_some_and(|end| end - operation.call > lifetime)
 }
 
 /// Returns the number of operations that had to succeed, or describes the first one that did not.
@@ -71,7 +69,7 @@ pub(super) fn check(
     if !guarantees_replies(case) {
         return Ok(0);
     }
-    let (mut required, wire, lifetime) = (0, world.wire.borrow(), scarce_lifetime(case));
+    let (mut required, wire) = (0, world.wire.borrow());
     for (index, (node, operation)) in operations.iter().enumerate() {
         let from = operation.call.saturating_sub(micros(MARGIN));
         let to = operation.returned.unwrap_or(u64::MAX);
@@ -88,7 +86,8 @@ pub(super) fn check(
         // Without a front end, a client does not wait for a delivery that has locked its entity.
         let may_be_locked =
             may_be_locked || (case.has_entities() && operation.outcome == Outcome::NotApplied);
-        let has_expired = broken > 0 && lifetime.is_some_and(|it| to - operation.call > it);
+        let has_expired = has_outlasted_short_lifetime(case, operation)
+            && voters.iter().any(|node| state.narrow_links.within(*node, from, to));
         if disturbed(node)
             || has_expired
             || may_be_locked
@@ -151,16 +150,29 @@ mod tests {
         Ok(())
     }
 
-    /// The coordinator's uplink is full, and it backs off for several round trips of a second.
     #[test]
-    #[ignore = "long tier"]
-    fn an_operation_that_outlasts_a_short_lifetime_succeeds_with_the_real_one() {
+    fn a_short_lifetime_excuses_only_an_expiry_beside_a_narrow_link() -> Result<(), Failure> {
         let mut case = Case::draw(753_270_504);
-        for is_shortened in [true, false] {
-            assert_eq!(scarce_lifetime(&case).is_some(), is_shortened);
-            let outcome = case.run();
-            assert!(outcome.verdict.is_ok() && outcome.owed > 0, "{outcome}");
-            case.config.tombstone_grace = 60 * GRACE_MIN;
-        }
+        let t = Sim::start(case.config.clone())?;
+        let (key, call) = (Key::from("k0"), 5_000_000);
+        let voters = t.ring().replicas_of_key(&key).to_vec();
+        let client = t.ids().into_iter().find(|node| *node != voters[0]).unwrap();
+        let expiry =
+            call + micros(request_lifetime(case.config.deadline, case.config.tombstone_grace));
+        let is_excused = |case: &Case, returned: Option<u64>, narrow_at: u64| {
+            let mut state = InjectorState::default();
+            state.disturbed.record(voters[0], call, call);
+            state.narrow_links.record(voters[0], narrow_at, narrow_at);
+            let (key, command, outcome) = (key.clone(), Command::Get, Outcome::Unknown);
+            let operation = Operation { client: 0, key, command, call, returned, outcome };
+            check(case, &t, &state, &[(client, operation)]).is_ok()
+        };
+        assert!(is_excused(&case, Some(expiry + 1), call));
+        assert!(!is_excused(&case, Some(expiry), call));
+        assert!(!is_excused(&case, None, call));
+        assert!(!is_excused(&case, Some(expiry + 1), 0));
+        case.config.tombstone_grace = 60 * GRACE_MIN;
+        assert!(!is_excused(&case, Some(100 * expiry), call));
+        Ok(())
     }
 }

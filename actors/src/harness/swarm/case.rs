@@ -252,6 +252,14 @@ impl Case {
         self
     }
 
+    /// Overrides the time for which tombstones stay, which also limits a request's lifetime.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_tombstone_grace(mut self, grace: Duration) -> Case {
+        self.config.tombstone_grace = grace;
+        self
+    }
+
     /// Keeps the text of the message log.
     #[must_use]
     pub fn keep_log(mut self) -> Case {

@@ -77,6 +77,8 @@ pub(super) struct InjectorState {
     pub(super) faults: BTreeMap<&'static str, u64>,
     pub(super) disturbed: Intervals,
     pub(super) nearly_full: Intervals,
+    /// The times at which a link of each node has little bandwidth.
+    pub(super) narrow_links: Intervals,
     /// The number of nodes that lost data and became voters again.
     pub(super) relearned: u64,
     /// The smallest and the largest offset of any wall clock, in milliseconds.
@@ -468,8 +470,12 @@ impl Injector {
             | Fault::Script { .. } => Vec::new(),
             Fault::CrashAt { node, .. } | Fault::Disk { node, .. } => vec![*node],
         };
+        let mut state = self.state.borrow_mut();
         for node in nodes {
-            self.state.borrow_mut().disturbed.record(node, now, end);
+            state.disturbed.record(node, now, end);
+            if matches!(fault, Fault::Link { action: LinkAction::Bandwidth(_), .. }) {
+                state.narrow_links.record(node, now, end);
+            }
         }
     }
 }
