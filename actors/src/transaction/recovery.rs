@@ -72,8 +72,8 @@ pub(super) enum Progress {
 pub(super) struct Recovery {
     /// The waiters for the next round.
     waiters: RefCell<Vec<Waiter>>,
-    /// Whether the last round has ended without the attempt's outcome.
-    is_undecided: Cell<bool>,
+    /// Whether the last round has failed to free the keys of its waiters.
+    has_failed: Cell<bool>,
     progress: watch::Sender<Progress>,
     progress_watch: Rc<OrderedWatch<Progress>>,
 }
@@ -84,7 +84,7 @@ impl Default for Recovery {
         let progress_watch = Rc::new(OrderedWatch::new(receiver));
         Recovery {
             waiters: RefCell::default(),
-            is_undecided: Cell::default(),
+            has_failed: Cell::default(),
             progress,
             progress_watch,
         }
@@ -137,7 +137,7 @@ impl TransactionsInner {
                 biased;
                 end = end => match end {
                     Ok(()) => RecoveryEnd::Needless,
-                    Err(_) if recovery.is_undecided.get() && deadline <= Instant::now() => {
+                    Err(_) if recovery.has_failed.get() && deadline <= Instant::now() => {
                         RecoveryEnd::Hopeless
                     }
                     Err(_) => RecoveryEnd::Tried,
@@ -154,6 +154,7 @@ impl TransactionsInner {
             let driver = self.driver(false, self.deadline());
             recovery.release_finished(&driver, txn, &mut waiters).await;
             if waiters.is_empty() {
+                recovery.has_failed.set(false);
                 continue;
             }
             // The lease of a batch may have only its declared keys, and so lack the primary key.
@@ -164,11 +165,9 @@ impl TransactionsInner {
                 recovery.release_finished(&driver, txn, &mut waiters).await;
             }
             let blocked = Vec::from_iter(waiters.iter().flat_map(|it| it.blocked.iter().cloned()));
-            if !blocked.is_empty() {
-                let resolve = transaction::resolve(&driver, txn, &primary, &blocked);
-                let is_decided = recovery.watch(&driver, resolve).await;
-                recovery.is_undecided.set(!is_decided);
-            }
+            let resolve = transaction::resolve(&driver, txn, &primary, &blocked);
+            let are_keys_free = blocked.is_empty() || recovery.watch(&driver, resolve).await;
+            recovery.has_failed.set(!are_keys_free);
         }
         self.recoveries.borrow_mut().remove(&txn);
     }
@@ -223,7 +222,7 @@ impl Recovery {
         }
         // The recoveries of other nodes can then find out the same for their waiters.
         driver.lease.release();
-        let mut is_stuck = driver.has_failed_request() || self.is_undecided.get();
+        let mut is_stuck = driver.has_failed_request() || self.has_failed.get();
         let mut wait = driver.shared.deadline() / 2;
         if !is_stuck {
             self.progress.send_replace(Progress::Stalled);
@@ -290,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_without_an_outcome_fails_only_its_overdue_waiters() {
+    fn a_failed_round_fails_only_its_overdue_waiters() {
         with_one_blocking_thread(async |transactions| {
             tokio::time::pause();
             let shared = &transactions.0;
@@ -305,20 +304,37 @@ mod tests {
         });
     }
 
+    /// Only the key `large` answers.
     #[test]
-    fn a_round_with_an_outcome_fails_no_waiter_although_a_request_has_failed() {
+    fn a_round_fails_only_if_a_blocked_key_stays_locked() {
         with_one_blocking_thread(async |transactions| {
             tokio::time::pause();
-            let (txn, primary) = (TxnId(1, 4), Key::from("large"));
-            let blocked = vec![Key::from("k".repeat(1 << 20).as_str())];
-            let end = transactions.0.join_recovery(
-                txn,
-                &primary,
-                blocked,
-                Instant::now(),
-                Progress::Stuck,
+            let (alive, lost) = (Key::from("large"), Key::from("k".repeat(1 << 20).as_str()));
+            let (attempt, reservation) = (TxnId(1, 4), TxnId(1, 4).reservation());
+            let driver = transactions.0.driver(false, transactions.0.deadline());
+            assert!(
+                transaction::resolve(&driver, reservation, &lost, std::slice::from_ref(&alive))
+                    .await
             );
-            assert!(matches!(end.await, RecoveryEnd::Tried));
+            assert!(driver.has_failed_request());
+            for txn in [attempt, reservation] {
+                let (blocked, now) = (vec![lost.clone()], Instant::now());
+                let end = transactions.0.join_recovery(txn, &alive, blocked, now, Progress::Stuck);
+                assert!(matches!(end.await, RecoveryEnd::Hopeless));
+            }
+        });
+    }
+
+    #[test]
+    fn a_round_that_finds_its_keys_free_forgets_an_earlier_failure() {
+        with_one_blocking_thread(async |transactions| {
+            let (shared, txn, key) = (&transactions.0, TxnId(1, 4), Key::from("large"));
+            let later = Instant::now() + Duration::from_secs(3_600);
+            let end = shared.join_recovery(txn, &key, vec![key.clone()], later, Progress::Stuck);
+            let recovery = Rc::clone(&shared.recoveries.borrow()[&txn]);
+            recovery.has_failed.set(true);
+            assert!(matches!(end.await, RecoveryEnd::Needless));
+            assert!(!recovery.has_failed.get());
         });
     }
 
@@ -372,9 +388,9 @@ mod tests {
     }
 
     #[test]
-    fn a_stall_after_a_round_without_an_outcome_is_stuck_at_once() {
+    fn a_stall_after_a_failed_round_is_stuck_at_once() {
         watch_requests(async |recovery, driver| {
-            recovery.is_undecided.set(true);
+            recovery.has_failed.set(true);
             read(driver, "large").await;
             assert!(*recovery.progress.borrow() == Progress::Working);
             sleep(driver.patience()).await;

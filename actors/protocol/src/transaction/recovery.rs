@@ -89,7 +89,7 @@ pub async fn recover(registers: &impl Registers, key: &Key, locked: &LockedKey, 
 }
 
 /// Determines the outcome of an attempt that blocks the keys `blocked`, and finishes it. Returns
-/// false if the outcome depends on a key that did not answer.
+/// whether all of `blocked` are now free of it.
 pub async fn resolve(
     registers: &impl Registers,
     txn: TxnId,
@@ -97,15 +97,24 @@ pub async fn resolve(
     blocked: &[Key],
 ) -> bool {
     if !txn.is_reservation() {
-        return outcome(registers, txn, primary, blocked).await.is_some();
+        let finished = finish(registers, txn, primary, blocked).await;
+        return finished.is_some_and(|it| blocked.iter().all(|key| !it.unanswered.contains(key)));
     }
     // A reservation is simply released. The primary key's reply lists the other keys.
-    for answer in release(registers, txn, &known_keys(primary, blocked)).await {
+    let known = known_keys(primary, blocked);
+    let answers = release(registers, txn, &known).await;
+    let unanswered = unanswered(&known, &answers);
+    for answer in answers {
         if let KeyAnswer::Txn(TxnReply::Yes { keys, .. }) = answer {
             release(registers, txn, &keys).await;
         }
     }
-    true
+    blocked.iter().all(|key| !unanswered.contains(key))
+}
+
+fn unanswered(keys: &[Key], answers: &[KeyAnswer]) -> BTreeSet<Key> {
+    let failed = keys.iter().zip(answers).filter(|(_, it)| !matches!(it, KeyAnswer::Txn(_)));
+    failed.map(|(key, _)| key.clone()).collect()
 }
 
 fn known_keys(primary: &Key, blocked: &[Key]) -> Vec<Key> {
@@ -120,6 +129,22 @@ pub(super) async fn outcome(
     primary: &Key,
     blocked: &[Key],
 ) -> Option<bool> {
+    Some(finish(registers, txn, primary, blocked).await?.committed)
+}
+
+/// An attempt whose outcome has been sent to its keys.
+struct Finished {
+    committed: bool,
+    /// The keys that may still have its intent.
+    unanswered: BTreeSet<Key>,
+}
+
+async fn finish(
+    registers: &impl Registers,
+    txn: TxnId,
+    primary: &Key,
+    blocked: &[Key],
+) -> Option<Finished> {
     let mut answers =
         step_all(registers, std::slice::from_ref(primary), |_| TxnStep::Settle(txn)).await;
     let nonvoter = nonvoter();
@@ -145,10 +170,11 @@ pub(super) async fn outcome(
     };
     keys.retain(|key| *key != nonvoter);
     let answers = step_all(registers, &keys, |_| TxnStep::Finish { txn, committed }).await;
+    let unanswered = unanswered(&keys, &answers);
     // Commit markers must stay until every key has applied its intent. After an abort, the cleanup
     // need not wait for every key.
-    if !committed || answers.iter().all(|answer| matches!(answer, KeyAnswer::Txn(_))) {
+    if !committed || unanswered.is_empty() {
         registers.forget_later(txn, keys);
     }
-    Some(committed)
+    Some(Finished { committed, unanswered })
 }
