@@ -25,10 +25,12 @@ if library == "Celery":
 
     def step(key: str) -> bool:
         result = echo.apply_async([key], queue=prefix)
-        for _ in range(4):
+        # A kill can lose the task in a BRPOP, and that wait must not use up the limit on the outage.
+        # Celery checks a time-out only once per second.
+        for _ in range(2):
             with contextlib.suppress(ResultTimeout):
                 return result.get(timeout=0.25) == key
-        raise TimeoutError("the task has not run within a second")
+        raise TimeoutError("the task has not run within two seconds")
 
 elif library == "django-redis":
     from django.conf import settings
