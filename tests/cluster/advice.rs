@@ -24,10 +24,12 @@ enum Fault {
 }
 
 /// Moves a stopped node's directory to a nearly full tmpfs, which lasts until the result is dropped.
-/// The free space must stay below 50 MiB, although a restart can release 11 MiB.
+/// The free space must stay below 50 MiB. A kill can leave an unfinished log segment of up to
+/// 64 MiB, which the next start would remove, so it is removed first.
 fn fill_disk(nodes: &LocalNodes, id: &str) -> Child {
     let script = r#"mkdir "disk$0" && mount -t tmpfs -o size=400M tmpfs "disk$0" && mv "data/$0" "disk$0" &&
-        ln -s "/proc/$$/cwd/disk$0/$0" "data/$0" && free=$(df --output=avail "disk$0" | tail -n 1) &&
+        ln -s "/proc/$$/cwd/disk$0/$0" "data/$0" && rm -f "data/$0"/store.log/*.new &&
+        free=$(df --output=avail "disk$0" | tail -n 1) &&
         fallocate -l "$((free - 32000))K" "data/$0/ballast" && echo && read -r _"#;
     let mut helper = Command::new("unshare");
     helper.args(["--mount", "--map-root-user", "sh", "-c", script, id]).current_dir(&nodes.dir);
