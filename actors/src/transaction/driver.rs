@@ -126,7 +126,8 @@ pub(crate) struct TxnDriver {
     /// The wait for admission, until the first request has reported it.
     pub(super) admission_wait: Cell<Duration>,
     answered: Cell<u64>,
-    has_failed_request: Cell<bool>,
+    /// Whether a request has failed, or for a recovery, one of its previous round.
+    pub(super) has_failed_request: Cell<bool>,
     /// The sum of the latencies of the answered requests.
     latency: Cell<Duration>,
     pub(super) fastest: Cell<Duration>,
@@ -399,10 +400,6 @@ impl TxnDriver {
     /// The number of requests that have ended.
     pub(super) fn answered(&self) -> u64 {
         self.answered.get()
-    }
-
-    pub(super) fn has_failed_request(&self) -> bool {
-        self.has_failed_request.get()
     }
 
     fn note_end(&self, answer: &KeyAnswer) {

@@ -21,14 +21,7 @@ use simpledynamo_data::{
     },
 };
 use simpledynamo_protocol::transaction::{self, KeyAnswer, Registers, limits::BATCH_KEYS_MAX};
-use std::{
-    cell::{Cell, RefCell},
-    collections::BTreeSet,
-    future::poll_fn,
-    pin::pin,
-    rc::Rc,
-    task::Poll,
-};
+use std::{cell::RefCell, collections::BTreeSet, future::poll_fn, pin::pin, rc::Rc, task::Poll};
 use tokio::{
     sync::{oneshot, watch},
     task::spawn_local,
@@ -53,8 +46,15 @@ pub(super) enum RecoveryEnd {
 struct Waiter {
     /// The first of them shows whether the attempt has finished.
     blocked: Vec<Key>,
-    /// Gets a message if the recovery is needless, and is otherwise dropped after its round.
-    ended: oneshot::Sender<()>,
+    deadline: Instant,
+    ended: oneshot::Sender<RecoveryEnd>,
+}
+
+impl Waiter {
+    fn end(self, end: RecoveryEnd) {
+        // The request may have left.
+        let _ = self.ended.send(end);
+    }
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,8 +72,6 @@ pub(super) enum Progress {
 pub(super) struct Recovery {
     /// The waiters for the next round.
     waiters: RefCell<Vec<Waiter>>,
-    /// Whether the last round has failed to free the keys of its waiters.
-    has_failed: Cell<bool>,
     progress: watch::Sender<Progress>,
     progress_watch: Rc<OrderedWatch<Progress>>,
 }
@@ -82,12 +80,7 @@ impl Default for Recovery {
     fn default() -> Recovery {
         let (progress, receiver) = watch::channel(Progress::default());
         let progress_watch = Rc::new(OrderedWatch::new(receiver));
-        Recovery {
-            waiters: RefCell::default(),
-            has_failed: Cell::default(),
-            progress,
-            progress_watch,
-        }
+        Recovery { waiters: RefCell::default(), progress, progress_watch }
     }
 }
 
@@ -126,7 +119,7 @@ impl TransactionsInner {
         };
         let recovery = Rc::clone(self.recoveries.borrow_mut().entry(txn).or_insert_with(start));
         let (ended, end) = oneshot::channel();
-        recovery.waiters.borrow_mut().push(Waiter { blocked, ended });
+        recovery.waiters.borrow_mut().push(Waiter { blocked, deadline, ended });
         let progress = Rc::clone(&recovery.progress_watch);
         let gives_up = async move {
             sleep_until(deadline).await;
@@ -135,26 +128,21 @@ impl TransactionsInner {
         async move {
             tokio::select! {
                 biased;
-                end = end => match end {
-                    Ok(()) => RecoveryEnd::Needless,
-                    Err(_) if recovery.has_failed.get() && deadline <= Instant::now() => {
-                        RecoveryEnd::Hopeless
-                    }
-                    Err(_) => RecoveryEnd::Tried,
-                },
+                end = end => end.unwrap_or(RecoveryEnd::Tried),
                 () = gives_up => RecoveryEnd::Hopeless,
             }
         }
     }
 
     async fn run_recovery(self: Rc<Self>, txn: TxnId, primary: Key, recovery: Rc<Recovery>) {
+        let mut has_failed = false;
         while let mut waiters = recovery.waiters.take()
             && !waiters.is_empty()
         {
             let driver = self.driver(false, self.deadline());
+            driver.has_failed_request.set(std::mem::take(&mut has_failed));
             recovery.release_finished(&driver, txn, &mut waiters).await;
             if waiters.is_empty() {
-                recovery.has_failed.set(false);
                 continue;
             }
             // The lease of a batch may have only its declared keys, and so lack the primary key.
@@ -164,10 +152,20 @@ impl TransactionsInner {
             if driver.wait_for_lease(&Vec::from_iter(keys)).await {
                 recovery.release_finished(&driver, txn, &mut waiters).await;
             }
+            if waiters.is_empty() {
+                continue;
+            }
             let blocked = Vec::from_iter(waiters.iter().flat_map(|it| it.blocked.iter().cloned()));
             let resolve = transaction::resolve(&driver, txn, &primary, &blocked);
-            let are_keys_free = blocked.is_empty() || recovery.watch(&driver, resolve).await;
-            recovery.has_failed.set(!are_keys_free);
+            let locked = recovery.watch(&driver, resolve).await;
+            has_failed = !locked.is_empty();
+            // The waiters' next tries need the lease.
+            drop(driver);
+            for waiter in waiters {
+                let is_hopeless = waiter.deadline <= Instant::now()
+                    && waiter.blocked.iter().any(|key| locked.contains(key));
+                waiter.end(if is_hopeless { RecoveryEnd::Hopeless } else { RecoveryEnd::Tried });
+            }
         }
         self.recoveries.borrow_mut().remove(&txn);
     }
@@ -193,8 +191,7 @@ impl Recovery {
         let finished = BTreeSet::from_iter(finished.map(|(key, _)| key));
         let is_free = |it: &mut Waiter| it.blocked.first().is_none_or(|key| finished.contains(key));
         for waiter in waiters.extract_if(.., is_free) {
-            // The waiter may have left.
-            let _ = waiter.ended.send(());
+            waiter.end(RecoveryEnd::Needless);
         }
     }
 
@@ -222,7 +219,7 @@ impl Recovery {
         }
         // The recoveries of other nodes can then find out the same for their waiters.
         driver.lease.release();
-        let mut is_stuck = driver.has_failed_request() || self.has_failed.get();
+        let mut is_stuck = driver.has_failed_request.get();
         let mut wait = driver.shared.deadline() / 2;
         if !is_stuck {
             self.progress.send_replace(Progress::Stalled);
@@ -243,7 +240,10 @@ impl Recovery {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::transaction::tests::with_one_blocking_thread;
+    use crate::transaction::{
+        Transactions,
+        tests::{ATTEMPT, with_one_blocking_thread},
+    };
     use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
     use std::time::Duration;
     use tokio::{task::unconstrained, time::sleep};
@@ -304,38 +304,54 @@ mod tests {
         });
     }
 
-    /// Only the key `large` answers.
+    /// An overdue request for `key` joins the recovery of a reservation whose primary key is lost.
+    fn join(
+        shared: &Rc<TransactionsInner>,
+        key: &str,
+    ) -> impl Future<Output = RecoveryEnd> + use<> {
+        let (txn, blocked) = (ATTEMPT.reservation(), vec![key.into()]);
+        shared.join_recovery(txn, &"lost".into(), blocked, Instant::now(), Progress::Stuck)
+    }
+
     #[test]
-    fn a_round_fails_only_if_a_blocked_key_stays_locked() {
+    fn a_round_fails_only_the_waiters_whose_keys_stay_locked() {
         with_one_blocking_thread(async |transactions| {
             tokio::time::pause();
-            let (alive, lost) = (Key::from("large"), Key::from("k".repeat(1 << 20).as_str()));
-            let (attempt, reservation) = (TxnId(1, 4), TxnId(1, 4).reservation());
-            let driver = transactions.0.driver(false, transactions.0.deadline());
-            assert!(
-                transaction::resolve(&driver, reservation, &lost, std::slice::from_ref(&alive))
-                    .await
-            );
-            assert!(driver.has_failed_request());
-            for txn in [attempt, reservation] {
-                let (blocked, now) = (vec![lost.clone()], Instant::now());
-                let end = transactions.0.join_recovery(txn, &alive, blocked, now, Progress::Stuck);
-                assert!(matches!(end.await, RecoveryEnd::Hopeless));
-            }
+            let [freed, locked] = ["reserved", "lost"].map(|key| join(&transactions.0, key));
+            assert!(matches!(locked.await, RecoveryEnd::Hopeless));
+            assert!(matches!(freed.await, RecoveryEnd::Tried));
         });
+    }
+
+    /// Whether a stall is stuck at once in the last of some rounds. Each of the earlier rounds has one
+    /// request, for its key in `earlier`.
+    fn is_stuck_after(earlier: &'static [&str]) -> bool {
+        let mut is_stuck = false;
+        with_one_blocking_thread(async |Transactions(shared)| {
+            tokio::time::pause();
+            let mut running = join(&shared, earlier[0]);
+            // A local task resumes before the stub answers, and so joins while a round runs.
+            let requests = spawn_local(async move {
+                for key in earlier[1..].iter().chain(&["hung"]) {
+                    assert!(shared.recoveries.borrow().contains_key(&ATTEMPT.reservation()));
+                    let end = std::mem::replace(&mut running, join(&shared, key)).await;
+                    assert!(!matches!(end, RecoveryEnd::Hopeless));
+                }
+                matches!(timeout(2 * shared.patience(), running).await, Ok(RecoveryEnd::Hopeless))
+            });
+            is_stuck = requests.await.unwrap();
+        });
+        is_stuck
+    }
+
+    #[test]
+    fn a_stall_after_a_failed_round_is_stuck_at_once() {
+        assert!(is_stuck_after(&["reserved"]));
     }
 
     #[test]
     fn a_round_that_finds_its_keys_free_forgets_an_earlier_failure() {
-        with_one_blocking_thread(async |transactions| {
-            let (shared, txn, key) = (&transactions.0, TxnId(1, 4), Key::from("large"));
-            let later = Instant::now() + Duration::from_secs(3_600);
-            let end = shared.join_recovery(txn, &key, vec![key.clone()], later, Progress::Stuck);
-            let recovery = Rc::clone(&shared.recoveries.borrow()[&txn]);
-            recovery.has_failed.set(true);
-            assert!(matches!(end.await, RecoveryEnd::Needless));
-            assert!(!recovery.has_failed.get());
-        });
+        assert!(!is_stuck_after(&["reserved", "large"]));
     }
 
     /// Watches `requests`, which get a recovery and its driver.
@@ -379,22 +395,11 @@ mod tests {
         watch_requests(async |recovery, driver| {
             for key in ["k".repeat(1 << 20).as_str(), "large"] {
                 read(driver, key).await;
-                assert!(driver.has_failed_request());
+                assert!(driver.has_failed_request.get());
                 assert!(*recovery.progress.borrow() == Progress::Working);
                 sleep(driver.patience()).await;
                 assert!(*recovery.progress.borrow() == Progress::Stuck);
             }
-        });
-    }
-
-    #[test]
-    fn a_stall_after_a_failed_round_is_stuck_at_once() {
-        watch_requests(async |recovery, driver| {
-            recovery.has_failed.set(true);
-            read(driver, "large").await;
-            assert!(*recovery.progress.borrow() == Progress::Working);
-            sleep(driver.patience()).await;
-            assert!(*recovery.progress.borrow() == Progress::Stuck);
         });
     }
 }

@@ -17,7 +17,11 @@ use simpledynamo_data::{
     dispatch::apply,
     frame::Frame,
     operation::{Context, TxnStep},
-    value::{Datum, Key, database::Database},
+    value::{
+        Datum, Key,
+        database::Database,
+        intent::{ANY_VERSION, Intent, TxnId},
+    },
 };
 use simpledynamo_protocol::{
     record::dedup::OpId,
@@ -34,11 +38,13 @@ use std::{
 use tokio::sync::oneshot;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const ATTEMPT: TxnId = TxnId(1, 4);
 const SHORT_SCRIPT: &str = "return 1";
 /// A script that exceeds the budget for running on the node's thread.
 const LONG_SCRIPT: &str = "for i = 1, 2500000 do end return 1";
 
-/// Stands in for the router and the lease manager. It only reads the key `large`, which has 1 MiB.
+/// Stands in for the router and the lease manager. It stores nothing, and knows three keys: `large`
+/// has 1 MiB, `reserved` has the reservation of [`ATTEMPT`], and `hung` never answers.
 struct StubRouter;
 
 impl Actor for StubRouter {
@@ -56,10 +62,24 @@ impl Handler<MessageBatch<Submission>> for StubRouter {
 
     fn handle(&mut self, batch: MessageBatch<Submission>, _: &mut Self::Context) {
         let requests = batch.take(VecDeque::new()).into_iter().map(|it| it.execute);
-        for request in requests.filter(|it| it.key == Key::from("large")) {
+        for request in requests {
             let context = Context::new(0, usize::MAX);
-            let value = Datum::Live { value: vec![b'x'; 1 << 20].into(), expires_at: None };
-            let verdict = Verdict::Reply(apply(&request.command, Some(&value), context).reply);
+            let datum = match &request.key[..] {
+                b"large" => Datum::Live { value: vec![b'x'; 1 << 20].into(), expires_at: None },
+                b"reserved" => {
+                    let (txn, primary) = (ATTEMPT.reservation(), Key::from("large"));
+                    let intent =
+                        Intent { txn, primary, keys: Vec::new(), write: None, finished: false };
+                    let vote = TxnStep::Vote { intent, seen: ANY_VERSION };
+                    apply(&vote.into(), None, context).next.unwrap()
+                }
+                b"hung" => {
+                    std::mem::forget(request.reply);
+                    continue;
+                }
+                _ => continue,
+            };
+            let verdict = Verdict::Reply(apply(&request.command, Some(&datum), context).reply);
             let _ = request.reply.send(Completed {
                 op: OpId { router: NodeId(1), incarnation: 1, seq: 1 },
                 verdict,

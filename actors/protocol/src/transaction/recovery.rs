@@ -89,32 +89,33 @@ pub async fn recover(registers: &impl Registers, key: &Key, locked: &LockedKey, 
 }
 
 /// Determines the outcome of an attempt that blocks the keys `blocked`, and finishes it. Returns
-/// whether all of `blocked` are now free of it.
+/// the keys that may still have its intent, which are only `blocked` if the outcome is unknown.
 pub async fn resolve(
     registers: &impl Registers,
     txn: TxnId,
     primary: &Key,
     blocked: &[Key],
-) -> bool {
+) -> BTreeSet<Key> {
     if !txn.is_reservation() {
         let finished = finish(registers, txn, primary, blocked).await;
-        return finished.is_some_and(|it| blocked.iter().all(|key| !it.unanswered.contains(key)));
+        return finished.map_or_else(|| blocked.iter().cloned().collect(), |it| it.locked);
     }
     // A reservation is simply released. The primary key's reply lists the other keys.
-    let known = known_keys(primary, blocked);
-    let answers = release(registers, txn, &known).await;
-    let unanswered = unanswered(&known, &answers);
+    let mut keys = known_keys(primary, blocked);
+    let answers = release(registers, txn, &keys).await;
+    let mut freed = answered(&keys, &answers);
     for answer in answers {
-        if let KeyAnswer::Txn(TxnReply::Yes { keys, .. }) = answer {
-            release(registers, txn, &keys).await;
+        if let KeyAnswer::Txn(TxnReply::Yes { keys: listed, .. }) = answer {
+            freed.extend(answered(&listed, &release(registers, txn, &listed).await));
+            keys.extend(listed);
         }
     }
-    blocked.iter().all(|key| !unanswered.contains(key))
+    keys.into_iter().filter(|key| !freed.contains(key)).collect()
 }
 
-fn unanswered(keys: &[Key], answers: &[KeyAnswer]) -> BTreeSet<Key> {
-    let failed = keys.iter().zip(answers).filter(|(_, it)| !matches!(it, KeyAnswer::Txn(_)));
-    failed.map(|(key, _)| key.clone()).collect()
+fn answered(keys: &[Key], answers: &[KeyAnswer]) -> BTreeSet<Key> {
+    let answered = keys.iter().zip(answers).filter(|(_, it)| matches!(it, KeyAnswer::Txn(_)));
+    answered.map(|(key, _)| key.clone()).collect()
 }
 
 fn known_keys(primary: &Key, blocked: &[Key]) -> Vec<Key> {
@@ -136,7 +137,7 @@ pub(super) async fn outcome(
 struct Finished {
     committed: bool,
     /// The keys that may still have its intent.
-    unanswered: BTreeSet<Key>,
+    locked: BTreeSet<Key>,
 }
 
 async fn finish(
@@ -170,11 +171,14 @@ async fn finish(
     };
     keys.retain(|key| *key != nonvoter);
     let answers = step_all(registers, &keys, |_| TxnStep::Finish { txn, committed }).await;
-    let unanswered = unanswered(&keys, &answers);
+    let freed = answered(&keys, &answers);
+    let mut locked = BTreeSet::from_iter(keys.iter().filter(|it| !freed.contains(*it)).cloned());
     // Commit markers must stay until every key has applied its intent. After an abort, the cleanup
     // need not wait for every key.
-    if !committed || unanswered.is_empty() {
+    if !committed || locked.is_empty() {
         registers.forget_later(txn, keys);
     }
-    Some(Finished { committed, unanswered })
+    // The primary key has been free since its decision.
+    locked.remove(primary);
+    Some(Finished { committed, locked })
 }

@@ -47,6 +47,7 @@ mod router_retries;
 mod tombstones;
 mod transaction_batches;
 mod transaction_reads;
+mod transaction_recovery;
 mod transaction_runs;
 mod transactions;
 mod transfers;
