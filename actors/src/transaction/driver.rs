@@ -126,7 +126,7 @@ pub(crate) struct TxnDriver {
     /// The wait for admission, until the first request has reported it.
     pub(super) admission_wait: Cell<Duration>,
     answered: Cell<u64>,
-    /// Whether a request has failed, or for a recovery, one of its previous round.
+    /// A recovery also sets this if its previous round has failed at a key that this one needs.
     pub(super) has_failed_request: Cell<bool>,
     /// The sum of the latencies of the answered requests.
     latency: Cell<Duration>,

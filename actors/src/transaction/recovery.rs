@@ -51,6 +51,10 @@ struct Waiter {
 }
 
 impl Waiter {
+    fn needs_any(&self, keys: &BTreeSet<Key>) -> bool {
+        self.blocked.iter().any(|key| keys.contains(key))
+    }
+
     fn end(self, end: RecoveryEnd) {
         // The request may have left.
         let _ = self.ended.send(end);
@@ -135,12 +139,15 @@ impl TransactionsInner {
     }
 
     async fn run_recovery(self: Rc<Self>, txn: TxnId, primary: Key, recovery: Rc<Recovery>) {
-        let mut has_failed = false;
+        let mut locked = BTreeSet::new();
         while let mut waiters = recovery.waiters.take()
             && !waiters.is_empty()
         {
             let driver = self.driver(false, self.deadline());
-            driver.has_failed_request.set(std::mem::take(&mut has_failed));
+            let has_failed =
+                locked.contains(&primary) || waiters.iter().any(|it| it.needs_any(&locked));
+            driver.has_failed_request.set(has_failed);
+            locked.clear();
             recovery.release_finished(&driver, txn, &mut waiters).await;
             if waiters.is_empty() {
                 continue;
@@ -157,13 +164,11 @@ impl TransactionsInner {
             }
             let blocked = Vec::from_iter(waiters.iter().flat_map(|it| it.blocked.iter().cloned()));
             let resolve = transaction::resolve(&driver, txn, &primary, &blocked);
-            let locked = recovery.watch(&driver, resolve).await;
-            has_failed = !locked.is_empty();
+            locked = recovery.watch(&driver, resolve).await;
             // The waiters' next tries need the lease.
             drop(driver);
             for waiter in waiters {
-                let is_hopeless = waiter.deadline <= Instant::now()
-                    && waiter.blocked.iter().any(|key| locked.contains(key));
+                let is_hopeless = waiter.deadline <= Instant::now() && waiter.needs_any(&locked);
                 waiter.end(if is_hopeless { RecoveryEnd::Hopeless } else { RecoveryEnd::Tried });
             }
         }
@@ -304,54 +309,61 @@ mod tests {
         });
     }
 
-    /// An overdue request for `key` joins the recovery of a reservation whose primary key is lost.
+    /// An overdue request for `keys` joins the recovery of a reservation.
     fn join(
         shared: &Rc<TransactionsInner>,
-        key: &str,
+        primary: &str,
+        keys: &str,
     ) -> impl Future<Output = RecoveryEnd> + use<> {
-        let (txn, blocked) = (ATTEMPT.reservation(), vec![key.into()]);
-        shared.join_recovery(txn, &"lost".into(), blocked, Instant::now(), Progress::Stuck)
+        let (txn, blocked) = (ATTEMPT.reservation(), keys.split(' ').map(Key::from).collect());
+        shared.join_recovery(txn, &primary.into(), blocked, Instant::now(), Progress::Stuck)
     }
 
     #[test]
     fn a_round_fails_only_the_waiters_whose_keys_stay_locked() {
         with_one_blocking_thread(async |transactions| {
             tokio::time::pause();
-            let [freed, locked] = ["reserved", "lost"].map(|key| join(&transactions.0, key));
+            let [freed, locked] =
+                ["reserved", "lost"].map(|key| join(&transactions.0, "large", key));
             assert!(matches!(locked.await, RecoveryEnd::Hopeless));
             assert!(matches!(freed.await, RecoveryEnd::Tried));
         });
     }
 
-    /// Whether a stall is stuck at once in the last of some rounds. Each of the earlier rounds has one
-    /// request, for its key in `earlier`.
-    fn is_stuck_after(earlier: &'static [&str]) -> bool {
+    /// Runs one round for each of `requests`. Returns whether the last round, which stalls,
+    /// is stuck at once.
+    fn ends_stuck(primary: &'static str, requests: &'static [&str]) -> bool {
         let mut is_stuck = false;
         with_one_blocking_thread(async |Transactions(shared)| {
             tokio::time::pause();
-            let mut running = join(&shared, earlier[0]);
+            let mut running = join(&shared, primary, requests[0]);
             // A local task resumes before the stub answers, and so joins while a round runs.
-            let requests = spawn_local(async move {
-                for key in earlier[1..].iter().chain(&["hung"]) {
+            let rounds = spawn_local(async move {
+                for keys in &requests[1..] {
                     assert!(shared.recoveries.borrow().contains_key(&ATTEMPT.reservation()));
-                    let end = std::mem::replace(&mut running, join(&shared, key)).await;
-                    assert!(!matches!(end, RecoveryEnd::Hopeless));
+                    std::mem::replace(&mut running, join(&shared, primary, keys)).await;
                 }
                 matches!(timeout(2 * shared.patience(), running).await, Ok(RecoveryEnd::Hopeless))
             });
-            is_stuck = requests.await.unwrap();
+            is_stuck = rounds.await.unwrap();
         });
         is_stuck
     }
 
     #[test]
-    fn a_stall_after_a_failed_round_is_stuck_at_once() {
-        assert!(is_stuck_after(&["reserved"]));
+    fn a_stall_is_stuck_at_once_after_a_failure_at_the_primary_key() {
+        assert!(ends_stuck("lost", &["reserved", "hung"]));
+    }
+
+    #[test]
+    fn a_failure_at_another_key_counts_only_for_its_own_waiters() {
+        assert!(ends_stuck("large", &["lost", "hung lost"]));
+        assert!(!ends_stuck("large", &["lost", "hung"]));
     }
 
     #[test]
     fn a_round_that_finds_its_keys_free_forgets_an_earlier_failure() {
-        assert!(!is_stuck_after(&["reserved", "large"]));
+        assert!(!ends_stuck("lost", &["reserved", "large", "hung"]));
     }
 
     /// Watches `requests`, which get a recovery and its driver.

@@ -89,7 +89,7 @@ pub async fn recover(registers: &impl Registers, key: &Key, locked: &LockedKey, 
 }
 
 /// Determines the outcome of an attempt that blocks the keys `blocked`, and finishes it. Returns
-/// the keys that may still have its intent, which are only `blocked` if the outcome is unknown.
+/// the known keys that may still have its intent.
 pub async fn resolve(
     registers: &impl Registers,
     txn: TxnId,
@@ -98,7 +98,8 @@ pub async fn resolve(
 ) -> BTreeSet<Key> {
     if !txn.is_reservation() {
         let finished = finish(registers, txn, primary, blocked).await;
-        return finished.map_or_else(|| blocked.iter().cloned().collect(), |it| it.locked);
+        return finished
+            .map_or_else(|| BTreeSet::from_iter(known_keys(primary, blocked)), |it| it.locked);
     }
     // A reservation is simply released. The primary key's reply lists the other keys.
     let mut keys = known_keys(primary, blocked);

@@ -41,13 +41,18 @@ fn locked_after(txn: TxnId, lost: &'static [(&str, usize)]) -> Vec<Key> {
         panic!("nothing here waits")
     };
     assert!(lost.iter().all(|(key, number)| count(&keys, key) >= *number), "{lost:?} is not lost");
+    assert!(keys.scheduled.borrow().is_empty(), "the markers must stay after a lost request");
     Vec::from_iter(locked)
 }
 
 #[test]
 fn an_attempt_keeps_the_keys_that_have_missed_its_outcome() {
     assert_eq!(locked_after(ATTEMPT, &[("b", 1)]), [Key::from("b")]);
-    assert_eq!(locked_after(ATTEMPT, &[("p", 1)]), [Key::from("a")], "the outcome is unknown");
+    assert_eq!(
+        locked_after(ATTEMPT, &[("p", 1)]),
+        ["a", "p"].map(Key::from),
+        "the outcome is unknown"
+    );
 }
 
 #[test]
