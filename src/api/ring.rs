@@ -17,7 +17,7 @@ use simpledynamo_actors::{
 };
 use simpledynamo_data::{
     common::{args::Failure, failure::NO_ANSWER},
-    entity::{fencing::FencingToken, is_delete, schema, traced},
+    entity::{fencing::FencingToken, is_delete, traced},
 };
 use simpledynamo_protocol::{
     command::{Command, Reply},
@@ -222,16 +222,6 @@ impl Ring {
     }
 
     pub(super) async fn send(&self, key: Key, command: Command) -> Result<Reply, Failed> {
-        let result = self.send_unchanged(key.clone(), command.clone()).await;
-        if let Err(Failed::NotHandled(why)) = &result
-            && let Some(command) = schema::fallback(&command, why)
-        {
-            return self.send_unchanged(key, command).await;
-        }
-        result
-    }
-
-    async fn send_unchanged(&self, key: Key, command: Command) -> Result<Reply, Failed> {
         match self.answer(key, command).await.map_err(Failed::of)? {
             Reply::Error(text) => Err(Failed::NotHandled(text)),
             reply => Ok(reply),

@@ -53,9 +53,7 @@ use simpledynamo_data::{
     value::{Datum, database::Database},
 };
 use simpledynamo_protocol::{
-    clients::interests::WorkersByName,
-    execution::Body,
-    message::{DataFormat, deliveries::DeliveryProgress},
+    clients::interests::WorkersByName, execution::Body, message::deliveries::DeliveryProgress,
     outcome::Outcome,
 };
 use simpledynamo_protocol::{record::Key, ring::NodeId, time::WallMillis};
@@ -326,11 +324,9 @@ impl Outbox {
         let Command::Call(call) = &command else { return DeliveryProgress::NothingDue };
         let args = || call.args().unwrap_or_default();
         let context = self.context(turn);
-        // The key's coordinator would not know that the turn is suspect. One of an older release
-        // would skip a timer that it cannot fire.
+        // The key's coordinator would not know that the turn is suspect.
         let needs_transaction = context.entities.waiter() == entity::Waiter::ThreadInDoubt
-            || self.entities == EntityTypes::NONE
-            || self.peers.has_older(DataFormat::Delegation);
+            || self.entities == EntityTypes::NONE;
         let is_declined = turn.previous == Some(DeliveryProgress::UnknownMessage)
             || self.delegation.is_recent(key);
         if !is_declined {

@@ -5,7 +5,6 @@ use crate::messages::errors::NOT_ADMITTED;
 use simpledynamo_data::operation::Context;
 use simpledynamo_data::{
     common::args::Failure,
-    entity::TABLES_DISABLED,
     value::{CollectionType, Key},
 };
 use simpledynamo_protocol::outcome::Outcome;
@@ -56,9 +55,6 @@ impl Transactions {
     ) -> Outcome<BulkLoad> {
         let context = self.0.with_paging(Context::new(0, value_bytes_max));
         let is_entity = kind == CollectionType::Entity;
-        if is_entity && !context.stores_tables {
-            return Err(format!("ERR {TABLES_DISABLED}").into());
-        }
         let target = LoadTarget {
             key,
             groups: self.0.groups.clone(),
@@ -67,7 +63,6 @@ impl Transactions {
             value_bytes_max: if is_entity { value_bytes_max } else { context.largest_value() },
             paging: context.paging.ok_or(DISABLED)?,
             may_overflow: context.chunked_bytes_max > 0,
-            may_have_idempotency_tables: context.stores_idempotency_tables,
         };
         // A load has few requests in flight, and its later steps must not wait with the key reserved.
         let demand = Demand { keys: 1, is_write: true };

@@ -50,7 +50,6 @@ enum Do {
     Repeat(u64, Box<Do>),
     Cancel,
     Publish,
-    Log,
     Pad(Padding),
     End,
     EndAfter(u64),
@@ -91,7 +90,6 @@ impl Handle<Do> for Probe {
             Do::End => cx.end(),
             Do::Pad(_) => {}
             Do::Publish => cx.publish(entity::Topic::new("t"), "a", 1),
-            Do::Log => cx.log("line"),
             Do::EndAfter(span) => cx.end_after(ms(span)),
             Do::Map(map) => self.notes.push(map.len().to_string()),
             Do::All(messages) => {
@@ -140,13 +138,7 @@ struct Keys {
 impl Keys {
     fn new() -> Keys {
         let entities = EntityTypes::new([Probe::entity_type()]).unwrap();
-        let context = Context {
-            entities,
-            extends_entities: true,
-            compacts_outboxes: true,
-            stores_tables: true,
-            ..Context::new(1, VALUE_BYTES)
-        };
+        let context = Context { entities, ..Context::new(1, VALUE_BYTES) };
         Keys { stored: BTreeMap::new(), context, database: Database::ZERO, seed: 0 }
     }
 
@@ -460,18 +452,6 @@ fn no_command_replaces_an_entity_with_another_type() {
 }
 
 #[test]
-fn nothing_unreadable_is_stored_or_dropped_before_all_nodes_are_upgraded() {
-    let mut keys = Keys::new();
-    (keys.context.extends_entities, keys.context.compacts_outboxes) = (false, false);
-    keys.once("id", Do::All(vec![Do::After(0, fragile("1").into()), send("b", fragile("2"))]))
-        .unwrap();
-    assert!(keys.ask("a", Do::Timer(1, Do::Fix.into())).unwrap_err().contains("disabled until"));
-    assert!(!keys.stored.values().any(|(datum, _)| datum.has_extended_entity()));
-    keys.run_until(HOUR);
-    assert_eq!(keys.dead_letters().len(), 2);
-}
-
-#[test]
 fn a_failure_in_a_batch_delays_only_its_receiver() {
     let mut keys = Keys::new();
     let messages = [
@@ -503,18 +483,6 @@ fn a_publication_to_another_data_type_is_a_dead_letter() {
 }
 
 #[test]
-fn the_compact_encoding_waits_for_all_nodes() {
-    for is_enabled in [false, true] {
-        let mut keys = Keys::new();
-        keys.context.compacts_outboxes = is_enabled;
-        keys.ask("a", Do::All(vec![send("b", note("1")); 100])).unwrap();
-        keys.ask("c", Do::Log).unwrap();
-        assert_eq!(keys.ask("d", Do::Publish).is_ok(), is_enabled);
-        assert!(keys.stored.values().all(|(datum, _)| datum.has_compact_entity() == is_enabled));
-    }
-}
-
-#[test]
 fn every_refused_ask_of_a_multicast_is_answered() {
     let mut keys = Keys::new();
     let question = Do::All(vec![Do::Refuse, Do::Pad(Padding(vec![1; 4_000]))]);
@@ -539,21 +507,6 @@ fn an_id_is_repeated_between_clients_with_and_without_schemas() {
     assert!(keys.once("upgrade", note("2")).unwrap_err().contains("its own id"));
     assert_eq!(keys.once("rollback", note("1")), Ok(2));
     assert_eq!(without_schema(&mut keys, "rollback"), 2);
-}
-
-#[test]
-fn only_an_older_nodes_refusal_of_an_id_is_repeated_without_schemas() {
-    let (key, command) = entity::ask_once::<Probe, _>("a", &note("1"), "id").unwrap();
-    let older = "REFUSED probe/a: another message was already handled with the id \"id\": give \
-                 each message its own id";
-    let body = postcard::to_vec(&note("1")).unwrap();
-    let expected = args_of(commands::command_once(&key, "Do", &body, b"id"));
-    assert_eq!(commands::schema::fallback(&command, older).map(args_of), Some(expected));
-
-    let mut keys = Keys::new();
-    keys.once("id", note("2")).unwrap();
-    let current = keys.once("id", note("1")).unwrap_err();
-    assert!(commands::schema::fallback(&command, &current).is_none());
 }
 
 #[test]

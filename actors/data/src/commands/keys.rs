@@ -310,15 +310,6 @@ fn restore(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         KeyData::Hash(hash) if hash.has_expiries() => {
             KeyData::Hash(Rc::new(hashes::restorable(exec, &hash)?))
         }
-        KeyData::Entity(entity) if entity.tables.is_some() && !exec.context().stores_tables => {
-            return Err(format!("ERR {}", crate::entity::TABLES_DISABLED).into());
-        }
-        KeyData::Entity(entity)
-            if !entity.idempotency_tables.is_empty()
-                && !exec.context().stores_idempotency_tables =>
-        {
-            return Err(format!("ERR {}", crate::entity::IDEMPOTENCY_TABLES_DISABLED).into());
-        }
         other => other,
     };
     let expires_at = match ttl {

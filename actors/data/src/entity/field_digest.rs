@@ -166,7 +166,7 @@ impl FieldDigest {
     }
 
     /// The inverse of [`FieldDigest::appended_to_reply`].
-    pub(crate) fn removed_from_reply(reply: &[u8]) -> Option<(Bytes, FieldDigest)> {
+    pub fn removed_from_reply(reply: &[u8]) -> Option<(Bytes, FieldDigest)> {
         let mut removed = None;
         let reply = edit_first_reply(reply, |first| {
             let (first, digest) = FieldDigest::removed_from(first)?;

@@ -38,7 +38,7 @@ pub mod topics;
 #[doc(hidden)]
 pub mod typed_jobs;
 
-pub use crate::common::failure::{DISABLED, FailureKind, TABLES_DISABLED, UNKNOWN_AT_NODE};
+pub use crate::common::failure::{DISABLED, FailureKind, UNKNOWN_AT_NODE};
 pub use crate::types::{
     MessageStats,
     delivery_kind::DeliveryKind,
@@ -120,10 +120,6 @@ pub const STATE: &str = "entity|state";
 pub(crate) const ROWS: &str = "entity|rows";
 /// Takes or renews a worker's lease on a job. Arguments: `KEY LEASE NEXT [ERROR]`; see [`jobs::postpone`].
 pub(crate) const POSTPONE: &str = "entity|putoff";
-
-/// The reason why an entity with idempotency tables cannot be restored during a rolling upgrade.
-pub const IDEMPOTENCY_TABLES_DISABLED: &str =
-    "the entity has more idempotency keys than an older node can read: upgrade every node first";
 
 #[must_use]
 pub fn key(type_name: &str, name: &str) -> Key {
@@ -271,7 +267,7 @@ pub fn unknown_message(key: &[u8], message: &[u8], known: EntityTypes) -> String
 pub const FORCE: Bytes = Bytes::from_static(b"force");
 
 /// The argument for [`wake`] and [`deliver`] that counts the failure of an undecodable message,
-/// instead of declining it. A coordinator must not get it, because an older one reads it as [`FORCE`].
+/// instead of declining it.
 #[doc(hidden)]
 pub const FINAL: Bytes = Bytes::from_static(b"final");
 
@@ -287,7 +283,7 @@ pub fn finds_receivers(args: &[Bytes]) -> bool {
 
 /// Builds the transaction that takes messages from the entity's outbox and runs the receivers'
 /// handlers. The reply is an array with a [`DeliveryReport`] for each message and a nil for each
-/// job. Until all nodes are upgraded, it is their number.
+/// job.
 #[must_use]
 pub fn deliver(key: &[u8]) -> [Bytes; 2] {
     [Bytes::from_static(DELIVER.as_bytes()), Bytes::copy_from_slice(key)]

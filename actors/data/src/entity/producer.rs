@@ -2,7 +2,7 @@
 //!
 //! Such an id has a producer and a sequence number. A producer sends its next command to an entity
 //! only if no try of the previous one can still arrive, so the entity keeps one record for each
-//! producer. An older node takes the id for an ordinary idempotency key.
+//! producer.
 
 use super::command_once;
 pub use crate::common::failure::REPLY_DROPPED;

@@ -1,7 +1,7 @@
 //! Delivery reports: the outcome of one try of a stored message, for the log and for spans.
 
 use super::DeadLetter;
-use crate::{common::failure::FailureText, frame::Frame};
+use crate::frame::Frame;
 use bytes::Bytes;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,13 +22,6 @@ pub struct DeliveryReport {
 }
 
 impl DeliveryReport {
-    /// Whether the message was postponed because some node cannot store tables.
-    #[must_use]
-    pub fn awaits_upgrade(&self) -> bool {
-        self.outcome == DeliveryOutcome::Failed
-            && FailureText::read(&self.letter.reason) == FailureText::TablesDisabled
-    }
-
     pub(crate) fn into_frame(self) -> Frame {
         let letter = self.letter.without_payload().pack();
         Frame::Array(vec![Frame::Int(self.outcome as i64), Frame::Bulk(letter)])

@@ -1,9 +1,5 @@
 //! Schema framing: finds the schema behind an encoded value. The runtime writes and reads it.
 
-use crate::{
-    common::failure::FailureText,
-    operation::{Command, TypedCommand},
-};
 use bytes::Bytes;
 
 /// Ends a value with a schema. Never occurs in UTF-8.
@@ -39,23 +35,6 @@ pub(crate) fn join(value: &[u8], schema: &[u8]) -> Option<Vec<u8>> {
 
 pub(crate) fn strip(body: &Bytes) -> Bytes {
     body.slice(..split(body).map_or(body.len(), |(value, _)| value.len()))
-}
-
-/// Returns the command without its schemas, if an older node has refused its idempotency key. That
-/// node hashes whole bodies, so it may have taken a repetition for another message.
-#[must_use]
-pub fn fallback(command: &Command, error: &str) -> Option<Command> {
-    let Command::Call(call) = command else { return None };
-    let may_be_repetition = FailureText::read(error) == FailureText::IdReused { is_by_bytes: true };
-    if !may_be_repetition || super::idempotency_id(command).is_none() {
-        return None;
-    }
-    let mut args = call.args()?;
-    let (messages, _id) = args.get_mut(1..)?.as_chunks_mut::<3>();
-    for [_key, _message, body] in messages {
-        *body = strip(body);
-    }
-    Some(Command::Call(TypedCommand::new(&args, call.seed)))
 }
 
 /// A refusal names these as what a type lacks, and so does `/status`.

@@ -278,24 +278,6 @@ pub struct Context {
     /// If set, a large collection becomes [`Datum::Paged`] when a command changes it.
     #[doc(hidden)]
     pub paging: Option<&'static Paging>,
-    /// Whether every node reads the extended encoding of entities.
-    #[doc(hidden)]
-    pub extends_entities: bool,
-    /// Whether every node reads the compact encoding of entities.
-    #[doc(hidden)]
-    pub compacts_outboxes: bool,
-    /// Whether every node reads entities with tables.
-    #[doc(hidden)]
-    pub stores_tables: bool,
-    /// Whether every node reads entities with idempotency tables.
-    #[doc(hidden)]
-    pub stores_idempotency_tables: bool,
-    /// Whether every node knows field digests, and the rows that stand for spilled records.
-    #[doc(hidden)]
-    pub stores_field_digests: bool,
-    /// Whether every node knows typed jobs, and asks with tags.
-    #[doc(hidden)]
-    pub has_typed_jobs: bool,
     /// The size limit of a string or element in chunks. 0 until every node reads chunks.
     #[doc(hidden)]
     pub chunked_bytes_max: usize,
@@ -316,12 +298,6 @@ impl Context {
             version: 0,
             entities,
             paging,
-            extends_entities: false,
-            compacts_outboxes: false,
-            stores_tables: false,
-            stores_idempotency_tables: false,
-            stores_field_digests: false,
-            has_typed_jobs: false,
             chunked_bytes_max: 0,
             micros: 0,
         }

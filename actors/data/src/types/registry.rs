@@ -162,8 +162,6 @@ pub enum RefusalCause {
     /// A state, row or message cannot be decoded for another reason. It may be garbage, but another
     /// program may also read it.
     Undecodable,
-    /// The message needs a data format that some node lacks. A stored message waits for it.
-    Upgrade,
 }
 
 impl HandlerRefusal {
@@ -177,7 +175,6 @@ impl HandlerRefusal {
         let key = format!("{type_name}/{name}");
         let text = match cause {
             RefusalCause::Deliberate => failure::refusal(key, &why.to_string()),
-            RefusalCause::Upgrade => failure::at_entity(key, why),
             RefusalCause::Failure
             | RefusalCause::Permanent
             | RefusalCause::UnknownName

@@ -50,17 +50,7 @@ pub trait PageStore: Send + Sync {
 
     /// Enables the data formats that every node can read in a command's context.
     fn enable_formats(&self, context: Context) -> Context {
-        Context {
-            paging: self.paging(),
-            extends_entities: self.data_format() >= DataFormat::Supervision.wire(),
-            compacts_outboxes: self.data_format() >= DataFormat::Multicast.wire(),
-            stores_tables: self.data_format() >= DataFormat::Tables.wire(),
-            stores_idempotency_tables: self.data_format() >= DataFormat::IdempotencyTables.wire(),
-            stores_field_digests: self.data_format() >= DataFormat::FieldDigests.wire(),
-            has_typed_jobs: self.data_format() >= DataFormat::TypedJobs.wire(),
-            chunked_bytes_max: self.chunked_bytes_max(),
-            ..context
-        }
+        Context { paging: self.paging(), chunked_bytes_max: self.chunked_bytes_max(), ..context }
     }
 
     fn cached(&self, key: &Key, name: PageName) -> Option<Arc<TreeNode>>;

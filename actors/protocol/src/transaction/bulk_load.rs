@@ -15,7 +15,6 @@ use bytes::Bytes;
 use simpledynamo_data::types::tree::spill;
 use simpledynamo_data::value::key_groups::{ENTITY_IN_GROUP, KeyGroups};
 use simpledynamo_data::{
-    entity::IDEMPOTENCY_TABLES_DISABLED,
     types::{
         Hash, KeyData, List, Set, SortedSet, StoredEntity, Stream,
         tables::{TABLES_MAX, row_counts, table_of},
@@ -52,8 +51,6 @@ pub struct LoadTarget {
     pub paging: &'static Paging,
     /// Whether every node reads overflow pages.
     pub may_overflow: bool,
-    /// Whether every node reads idempotency tables.
-    pub may_have_idempotency_tables: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -249,9 +246,6 @@ impl<'a> TreeBuilder<'a> {
             CollectionType::Entity => {
                 let entity = content.collection::<StoredEntity>().ok_or(INVALID)?;
                 let hidden = &entity.idempotency_tables;
-                if !hidden.is_empty() && !self.target.may_have_idempotency_tables {
-                    return Err(format!("ERR {IDEMPOTENCY_TABLES_DISABLED}").into());
-                }
                 let counts = entity.tables.as_ref().map(|it| row_counts(it.directory(), hidden));
                 counts.is_some_and(|counts| counts.into_iter().eq(self.table_rows))
             }

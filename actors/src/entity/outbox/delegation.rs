@@ -23,7 +23,7 @@ use simpledynamo_data::{
 };
 use simpledynamo_protocol::{
     message::{
-        DataFormat, RpcId,
+        RpcId,
         delegations::{Delegate, Delegated, DelegationResult, EntityCommand, Ticket},
     },
     outcome::{CommandError, Outcome},
@@ -158,10 +158,8 @@ impl Outbox {
     fn peers_with_entities(&self) -> Vec<NodeId> {
         let Delegation { last_run, without_entities, .. } = &self.delegation;
         let may_run = |node: &NodeId| {
-            self.peers.of(*node).map(|peer| peer.status).is_none_or(|it| {
-                it.data_format >= DataFormat::Delegation.wire()
-                    && without_entities.borrow().get(node) != Some(&it.incarnation)
-            })
+            let incarnation = self.peers.of(*node).map(|peer| peer.status.incarnation);
+            incarnation.is_none_or(|it| without_entities.borrow().get(node) != Some(&it))
         };
         let ring = self.replicas.ring.get();
         let mut nodes = Vec::from_iter(ring.nodes().filter(|it| *it != self.me).filter(may_run));
@@ -183,7 +181,7 @@ impl Outbox {
     async fn ask_peer(&self, node: NodeId, command: &EntityCommand) -> PeerAnswer {
         let Delegation { last_run, without_entities, unanswered, recent, .. } = &self.delegation;
         let Some(key) = command.keys.first() else { return PeerAnswer::Silent };
-        // An older release would not answer, and a node's release is unknown before its status.
+        // A node that has never sent its status is probably down.
         if self.replicas.suspected.borrow().contains(&node) || self.peers.of(node).is_none() {
             self.replicas.check(node);
             return PeerAnswer::Silent;

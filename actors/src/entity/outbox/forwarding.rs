@@ -14,7 +14,6 @@ use simpledynamo_data::{
 };
 use simpledynamo_protocol::{
     message::{
-        DataFormat,
         delegations::Delegated,
         deliveries::{Deliver, Delivered},
     },
@@ -67,8 +66,7 @@ impl Outbox {
     }
 
     fn accepts_deliveries(&self, node: NodeId) -> bool {
-        let status = self.peers.of(node).map(|peer| peer.status);
-        status.is_some_and(|it| it.ready && it.data_format >= DataFormat::Forwarding.wire())
+        self.peers.of(node).is_some_and(|peer| peer.status.ready)
     }
 
     /// Returns `None` if `node` declines the delivery, or does not answer.

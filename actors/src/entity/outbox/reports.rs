@@ -4,7 +4,7 @@ use super::{DeliveryProgress, Outbox};
 use crate::flow::{Span, SpanOutcome};
 use simpledynamo_data::{
     common::error_code::ErrorCode,
-    entity::{self, DeadLetter, Decline, DeliveryKind, DeliveryOutcome, DeliveryReport},
+    entity::{self, DeadLetter, Decline, DeliveryOutcome, DeliveryReport},
     frame::Frame,
     value::{Key, database::Database},
 };
@@ -20,7 +20,6 @@ impl Outbox {
     ) -> (DeliveryProgress, usize) {
         let began = self.clock.wall_micros();
         let reports = match command.await.map_err(CommandError::into_text) {
-            Ok(Frame::Int(0)) => return (DeliveryProgress::NothingDue, 0),
             // The log names a declined message once no node can handle it.
             Ok(reply) if Decline::of(&reply).is_some() => {
                 return (DeliveryProgress::UnknownMessage, 0);
@@ -37,30 +36,16 @@ impl Outbox {
                     (DeliveryProgress::Delayed, 0)
                 };
             }
-            Ok(reply) => reply.into_parts(),
+            Ok(reply) => reply.into_parts().unwrap_or_default(),
         };
-        if reports.as_ref().is_some_and(Vec::is_empty) {
-            return (DeliveryProgress::NothingDue, 0);
-        }
-        let count = reports.as_ref().map_or(1, Vec::len);
-        let mut progress = DeliveryProgress::Made;
-        for report in reports.into_iter().flatten().filter_map(DeliveryReport::read) {
-            // A waiting timer stays due, so its next try needs a pause.
-            if report.awaits_upgrade() && report.letter.kind == DeliveryKind::Timer {
-                progress = DeliveryProgress::Delayed;
-            }
+        let count = reports.len();
+        for report in reports.into_iter().filter_map(DeliveryReport::read) {
             self.record(report, began);
         }
-        (progress, count)
+        (if count == 0 { DeliveryProgress::NothingDue } else { DeliveryProgress::Made }, count)
     }
 
     fn record(&self, report: DeliveryReport, began: u64) {
-        if report.awaits_upgrade() {
-            let DeadLetter { from, reason, .. } = &report.letter;
-            let from = Key::from(&from[..]);
-            self.log_limiter
-                .info(|| format!("entity {from}: a message waits: {}", reason.escape_debug()));
-        }
         let id = report.letter.id();
         let DeadLetter { kind, from, to, message, reason, span, parent, .. } = report.letter;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

@@ -4,18 +4,11 @@ use super::{Do, HOUR, Keys, Probe, VALUE_BYTES, args_of, note};
 use bytes::Bytes;
 use simpledynamo_actors::entity;
 use simpledynamo_data::{
-    entity::{self as commands, IDEMPOTENCY_TABLES_DISABLED},
+    entity as commands,
     frame::Frame,
-    operation::Context,
-    types::StoredEntity,
+    types::{KeyData, StoredEntity},
     value::{Datum, Key},
 };
-
-fn with_tables() -> Keys {
-    let mut keys = Keys::new();
-    keys.context.stores_idempotency_tables = true;
-    keys
-}
 
 impl Keys {
     /// Returns the number of notes when the message with this id was handled.
@@ -36,7 +29,7 @@ impl Keys {
 
 #[test]
 fn further_keys_stay_in_the_entity_and_belong_to_their_messages() {
-    let mut keys = with_tables();
+    let mut keys = Keys::new();
     for _ in 0..2 {
         (1..=300).for_each(|id| assert_eq!(keys.keyed(id), id));
     }
@@ -48,7 +41,7 @@ fn further_keys_stay_in_the_entity_and_belong_to_their_messages() {
 
 #[test]
 fn a_key_lasts_for_an_hour_and_its_table_for_an_hour_after_its_last_key() {
-    let mut keys = with_tables();
+    let mut keys = Keys::new();
     (1..=70).for_each(|id| _ = keys.keyed(id));
     keys.run_until(HOUR - 1);
     keys.keyed(71);
@@ -63,7 +56,7 @@ fn a_key_lasts_for_an_hour_and_its_table_for_an_hour_after_its_last_key() {
 
 #[test]
 fn a_node_with_a_slower_clock_finds_and_adds_keys() {
-    let mut keys = with_tables();
+    let mut keys = Keys::new();
     keys.context.wall = 5 * HOUR;
     (1..=70).for_each(|id| _ = keys.keyed(id));
     keys.context.wall = 5 * HOUR - 1;
@@ -74,7 +67,7 @@ fn a_node_with_a_slower_clock_finds_and_adds_keys() {
 
 #[test]
 fn the_keys_outlast_the_end_of_their_entity() {
-    let mut keys = with_tables();
+    let mut keys = Keys::new();
     (1..=70).for_each(|id| _ = keys.keyed(id));
     keys.ask("a", Do::End).unwrap();
     keys.run_until(HOUR);
@@ -84,27 +77,17 @@ fn the_keys_outlast_the_end_of_their_entity() {
 }
 
 #[test]
-fn keys_spill_until_all_nodes_read_tables_and_are_found_afterwards() {
-    let mut keys = Keys::new();
-    (1..=260).for_each(|id| _ = keys.keyed(id));
-    assert!(keys.stored.len() == 5 && !keys.probe().has_idempotency_tables());
-    keys.context.stores_idempotency_tables = true;
-    assert_eq!([1, 260, 261, 261].map(|id| keys.keyed(id)), [1, 260, 261, 261]);
-    assert_eq!((keys.stored.len(), keys.key_counts()), (5, (0, 257)));
-}
-
-#[test]
 fn a_record_that_is_too_large_for_a_row_is_spilled() {
-    let mut keys = with_tables();
+    let mut keys = Keys::new();
     let id = "x".repeat(VALUE_BYTES - 20);
     assert_eq!([keys.once(&id, note("")), keys.once(&id, note(""))], [Ok(1), Ok(1)]);
     assert_eq!(keys.stored.len(), 2);
 }
 
 #[test]
-fn a_dump_has_the_keys_and_needs_the_format_for_its_restore() {
+fn a_dump_has_the_keys() {
     for has_ended in [false, true] {
-        let mut keys = with_tables();
+        let mut keys = Keys::new();
         (1..=70).for_each(|id| _ = keys.keyed(id));
         if has_ended {
             keys.ask("a", Do::End).unwrap();
@@ -112,17 +95,9 @@ fn a_dump_has_the_keys_and_needs_the_format_for_its_restore() {
         let Ok(Frame::Bulk(dump)) = keys.redis("dump probe/a") else { panic!("no dump") };
         let restore = ["restore".into(), "probe/a".into(), "0".into(), Bytes::from_owner(dump)];
         let mut other = Keys::new();
-        assert!(other.execute(&restore).unwrap_err().contains(IDEMPOTENCY_TABLES_DISABLED));
-        other.context.stores_idempotency_tables = true;
         other.execute(&restore).unwrap();
         assert_eq!((other.keyed(70), other.key_counts()), (70, (0, 70)));
     }
-}
-
-fn with_field_digests() -> Keys {
-    let mut keys = with_tables();
-    keys.context.stores_field_digests = true;
-    keys
 }
 
 impl Keys {
@@ -134,6 +109,16 @@ impl Keys {
         ["restore".into(), "probe/a".into(), "0".into(), dump, "replace".into()]
     }
 
+    /// Handles a message whose record is spilled without a row, as release 0.6.0 stores it.
+    fn spilled_without_row(&mut self, id: usize) {
+        let before = StoredEntity::without_tables(self.probe()).unwrap();
+        self.large(id);
+        let state = StoredEntity::without_tables(self.probe()).unwrap().state;
+        let entity = StoredEntity { state, spilled_until: self.context.wall + HOUR, ..before };
+        let stored = KeyData::Entity(entity.into()).store(None);
+        self.stored.get_mut(&Key::from("probe/a")).unwrap().0 = stored;
+    }
+
     /// Like `keyed`, with a record that is too large for a row.
     fn large(&mut self, id: usize) -> usize {
         self.once(&format!("{id}{}", "x".repeat(VALUE_BYTES - 20)), note("")).unwrap()
@@ -142,14 +127,15 @@ impl Keys {
 
 #[test]
 fn a_rewound_entity_forgets_only_its_later_keys() {
-    // The records are inline, in tables, or spilled by a release without tables.
-    for (mut keys, earlier) in [(with_tables(), 10), (with_tables(), 70), (Keys::new(), 260)] {
+    // The records are inline, or in tables.
+    for earlier in [10, 70] {
+        let mut keys = Keys::new();
         (1..=earlier).for_each(|id| _ = keys.keyed(id));
         let rewind = keys.rewind_command();
         (1..=3).for_each(|id| _ = keys.keyed(earlier + id));
         let (_, other) = entity::ask_once::<Probe, _>("b", &note(""), "other").unwrap();
         let other_reply = keys.execute(&args_of(other.clone()));
-        keys.context = Context { wall: keys.context.wall + 1, ..with_field_digests().context };
+        keys.context.wall += 1;
         keys.execute(&rewind).unwrap();
 
         // A further spilled record must not revive the later ones.
@@ -167,7 +153,7 @@ fn a_rewound_entity_forgets_only_its_later_keys() {
 
 #[test]
 fn a_rewound_entity_forgets_only_its_later_large_records() {
-    let mut keys = with_field_digests();
+    let mut keys = Keys::new();
     keys.large(1);
     let rewind = keys.rewind_command();
     assert_eq!([2, 3].map(|id| keys.large(id)), [2, 3]);
@@ -179,18 +165,22 @@ fn a_rewound_entity_forgets_only_its_later_large_records() {
 }
 
 #[test]
-fn a_deleted_entity_forgets_its_spilled_keys() {
+fn a_record_without_a_row_counts_unless_its_entity_is_rewound_or_deleted() {
     let mut keys = Keys::new();
-    (1..=260).for_each(|id| _ = keys.keyed(id));
-    keys.context = with_field_digests().context;
-    assert_eq!(keys.large(1), 261);
+    keys.keyed(1);
+    keys.spilled_without_row(2);
+    let rewind = keys.rewind_command();
+    keys.spilled_without_row(3);
+    assert_eq!([2, 3].map(|id| keys.large(id)), [2, 3]);
+    keys.execute(&rewind).unwrap();
+    assert_eq!([4, 3, 2].map(|id| keys.large(id)), [3, 4, 2]);
     keys.redis("del probe/a").unwrap();
-    assert_eq!([keys.large(2), keys.large(1), keys.keyed(260), keys.keyed(260)], [1, 2, 3, 3]);
+    assert_eq!([5, 4, 2].map(|id| keys.large(id)), [1, 2, 3]);
 }
 
 #[test]
 fn a_record_whose_spilled_reply_is_lost_is_not_handled_again() {
-    let mut keys = with_field_digests();
+    let mut keys = Keys::new();
     keys.large(1);
     keys.stored.retain(|key, _| *key == Key::from("probe/a"));
     let id = format!("1{}", "x".repeat(VALUE_BYTES - 20));

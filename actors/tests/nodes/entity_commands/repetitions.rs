@@ -3,7 +3,11 @@
 use super::{Keys, args_of};
 use serde::{Deserialize, Serialize};
 use simpledynamo_actors::entity::{self, Cx, Entity, EntityTypes, Handle, Takes};
-use simpledynamo_data::{entity as commands, frame::Frame};
+use simpledynamo_data::{
+    entity::{self as commands, field_digest::FieldDigest},
+    frame::Frame,
+    types::{KeyData, StoredEntity},
+};
 use std::collections::{BTreeSet, HashSet};
 
 /// Declares a version of the entity type for each message type.
@@ -77,12 +81,19 @@ impl From<Set> for Vec<u8> {
 fn node_of<E: Entity>() -> Keys {
     let mut keys = Keys::new();
     keys.context.entities = EntityTypes::new([E::entity_type()]).unwrap();
-    keys.context.stores_idempotency_tables = true;
-    keys.context.stores_field_digests = true;
     keys
 }
 
 impl Keys {
+    /// Leaves the record as that of a message with too many fields, or of release 0.6.0.
+    fn remove_field_digest(&mut self) {
+        let (datum, _) = self.stored.get_mut(&"account/a".into()).unwrap();
+        let mut entity = StoredEntity::without_tables(datum).unwrap();
+        let reply = &mut entity.idempotency[0].reply;
+        *reply = FieldDigest::removed_from_reply(reply).unwrap().0;
+        *datum = KeyData::Entity(entity.into()).store(None);
+    }
+
     /// Sends the message to one account, or atomically to several.
     fn pay(&mut self, accounts: &[&str], message: &impl Message) -> Result<Frame, String> {
         let body = message.body();
@@ -103,8 +114,10 @@ fn repeats<A: Message, B: Message>(first: &A, second: &B, has_field_digests: boo
     let mut results = HashSet::new();
     for accounts in [&["account/a"][..], &["account/a", "account/b"]] {
         let mut keys = node_of::<A::Account>();
-        keys.context.stores_field_digests = has_field_digests;
         let reply = keys.pay(accounts, first).unwrap();
+        if !has_field_digests {
+            keys.remove_field_digest();
+        }
         for context in [node_of::<A::Account>().context, node_of::<B::Account>().context] {
             keys.context = context;
             let again = keys.pay(accounts, second);
@@ -200,17 +213,10 @@ fn a_record_without_a_field_digest_allows_an_added_last_field() {
 }
 
 #[test]
-fn a_field_digest_waits_for_all_nodes_and_an_older_release_can_repeat_its_record() {
-    for is_enabled in [false, true] {
-        let mut keys = node_of::<Old>();
-        keys.context.stores_field_digests = is_enabled;
-        let Ok(Frame::Bulk(reply)) = keys.pay(&["account/a"], &PAY) else { panic!("no reply") };
-        let (datum, _) = keys.stored.values().next().unwrap();
-        let entity = simpledynamo_data::types::StoredEntity::without_tables(datum).unwrap();
-        let record = &entity.idempotency[0];
-        assert_eq!(record.reply != reply[..], is_enabled);
-        // Release 0.6.0 computes this digest, and sends the stored reply.
-        assert_eq!(record.digest, 18_034_551_272_911_891_733);
-        assert_eq!(entity::exact_reply(&record.reply), Ok(1_u64));
-    }
+fn the_stored_byte_digest_never_changes() {
+    let mut keys = node_of::<Old>();
+    keys.pay(&["account/a"], &PAY).unwrap();
+    let (datum, _) = keys.stored.values().next().unwrap();
+    let entity = StoredEntity::without_tables(datum).unwrap();
+    assert_eq!(entity.idempotency[0].digest, 18_034_551_272_911_891_733);
 }

@@ -225,13 +225,6 @@ fn a_program_without_the_handler_keeps_the_subscription() {
 }
 
 #[test]
-fn a_subscription_is_refused_until_all_nodes_know_topics() {
-    let mut keys = subscribed(&[]);
-    keys.context.compacts_outboxes = false;
-    assert_eq!(keys.step(Step::MoveTo(0)), Err(topics::DISABLED.to_owned()));
-}
-
-#[test]
 fn a_long_outbox_delays_the_subscription() {
     let mut keys = subscribed(&[Step::Log(1_024), Step::Nothing]);
     assert_eq!(keys.consume().positions, [1]);

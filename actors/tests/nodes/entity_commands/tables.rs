@@ -1,4 +1,4 @@
-//! Messages that use tables: their effects, limits and versions, and the wait for an upgrade.
+//! Messages that use tables: their effects, limits and versions.
 
 use super::{HOUR, Keys, VALUE_BYTES, args_of};
 use bytes::Bytes;
@@ -9,12 +9,9 @@ use simpledynamo_actors::entity::{
 };
 use simpledynamo_data::{
     dispatch::apply_with_pages,
-    entity::{self as commands, FORCE, TABLES_DISABLED, subscriptions, topics},
+    entity::{self as commands, FORCE, subscriptions, topics},
     frame::Frame,
-    types::{
-        StoredEntity,
-        tree::{MemoryBudget, PageSource},
-    },
+    types::tree::{MemoryBudget, PageSource},
     value::{
         Datum, Key,
         page::{PageName, TreeNode},
@@ -315,7 +312,6 @@ fn rows_end_with_their_entity() {
 #[test]
 fn rows_and_idempotency_keys_share_a_tree_and_not_their_fate() {
     let mut keys = rooms();
-    keys.context.stores_idempotency_tables = true;
     let say_all = |keys: &mut Keys, ids: std::ops::Range<usize>| {
         for id in ids.map(|id| id.to_string()) {
             let (_, command) = entity::ask_once::<Room, _>("a", &say(&id), &id).unwrap();
@@ -344,34 +340,8 @@ fn commands_that_copy_an_entity_copy_its_rows() {
     keys.redis("rename room/b room/c").unwrap();
     let Ok(Frame::Bulk(dump)) = keys.redis("dump room/c") else { panic!("no dump") };
     let restore = ["restore".into(), "room/d".into(), "0".into(), Bytes::from_owner(dump)];
-    keys.context.stores_tables = false;
-    assert!(keys.execute(&restore).unwrap_err().contains(TABLES_DISABLED));
-    keys.context.stores_tables = true;
     keys.execute(&restore).unwrap();
     assert_eq!(["a", "b", "c", "d"].map(|name| keys.lines(name)), ["one", "", "one", "one"]);
-}
-
-#[test]
-fn stored_messages_wait_until_all_nodes_store_tables() {
-    let mut keys = rooms();
-    keys.context.stores_tables = false;
-    keys.refuses(say("ask"), TABLES_DISABLED);
-    let sends = ["first", "second"].map(|text| Do::Send("b".to_owned(), say(text).into()));
-    keys.room("a", Do::All(sends.into())).unwrap();
-    keys.room("c", Do::Subscribe).unwrap();
-    keys.publish_news();
-    keys.consume_news("c").unwrap_err();
-    keys.run_until(100_000);
-    // An older replica gives up a message that has been due for a minute.
-    assert!(keys.datum("a").due_at() > Some(100_000));
-    let sender = StoredEntity::without_tables(keys.datum("a")).unwrap();
-    assert_eq!(sender.outbox[0].delivery.failures, 0);
-    assert!(!keys.stored.contains_key(&Key::from(commands::DEAD_LETTERS)));
-    assert!(keys.stored.values().all(|(datum, _)| !datum.has_tables()));
-    keys.context.stores_tables = true;
-    keys.run_until(HOUR);
-    keys.consume_news("c").unwrap();
-    assert_eq!([keys.lines("b"), keys.lines("c")], ["first second", "news"]);
 }
 
 #[test]
@@ -411,26 +381,4 @@ fn the_rows_that_a_message_reads_do_not_count_toward_the_next_one() {
     let fired =
         apply_with_pages(&commands::wake(&key), Some(keys.datum("a")), keys.context, &key, &source);
     assert_eq!(fired.unwrap().next.unwrap().due_at(), None);
-}
-
-#[test]
-fn a_timer_that_waits_for_tables_stays_before_the_later_ones() {
-    let mut keys = rooms();
-    keys.context.stores_tables = false;
-    keys.context.wall = HOUR;
-    let timers = vec![Do::After(0, say("timer").into()), Do::After(0, Do::End.into())];
-    keys.room("a", Do::All(timers)).unwrap();
-    let wake = args_of(commands::wake(&entity::key::<Room>("a")));
-    for _ in 0..10 {
-        let due = keys.datum("a").due_at();
-        keys.context.wall += 10_000;
-        keys.execute(&wake).unwrap();
-        // An older replica gives up a timer whose due time has not changed for a minute.
-        assert_ne!(keys.datum("a").due_at(), due);
-        let timers = StoredEntity::without_tables(keys.datum("a")).unwrap().timers;
-        assert_eq!(Vec::from_iter(timers.iter().map(|it| it.delivery.failures)), [0, 0]);
-    }
-    keys.context.stores_tables = true;
-    assert_eq!(keys.execute(&wake).unwrap().into_parts().unwrap().len(), 2);
-    assert!(keys.dead_letters().is_empty());
 }

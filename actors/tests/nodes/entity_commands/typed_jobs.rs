@@ -1,10 +1,9 @@
-//! Typed jobs: their upgrade, their entity's database, and answers that no handler takes at once.
+//! Typed jobs: their entity's database, and answers that no handler takes at once.
 
 use super::{Keys, VALUE_BYTES, args_of};
 use serde::{Deserialize, Serialize};
 use simpledynamo_actors::entity::{self, Cx, Entity, EntityTypes, Handle, Job, JobAnswer};
 use simpledynamo_data::{
-    common::failure::TYPED_JOBS_DISABLED,
     entity::{
         EntitySnapshot, jobs, pause, state,
         typed_jobs::{self, JobEnd},
@@ -41,7 +40,6 @@ simpledynamo_actors::entity!(Owner as "owner": Begin, Done);
 fn keys() -> Keys {
     let mut keys = Keys::new();
     keys.context.entities = EntityTypes::new([Owner::entity_type()]).unwrap();
-    keys.context.has_typed_jobs = true;
     keys
 }
 
@@ -76,14 +74,6 @@ fn snapshot(reply: Result<Frame, String>) -> EntitySnapshot {
 fn answers(keys: &mut Keys) -> Vec<String> {
     let reply = keys.execute(&args_of(state(&KEY.into(), None)));
     entity::state::<Owner>(&snapshot(reply)).unwrap().0
-}
-
-#[test]
-fn no_job_starts_before_all_nodes_know_typed_ones() {
-    let mut keys = keys();
-    keys.context.has_typed_jobs = false;
-    assert!(begin(&mut keys).unwrap_err().ends_with(TYPED_JOBS_DISABLED));
-    assert!(keys.stored.is_empty());
 }
 
 #[test]

@@ -110,7 +110,7 @@ pub(super) fn retry(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
             let outgoing = OutgoingMessage { to, message, body, kind, ..Default::default() };
             sender.outbox.push_back(OutgoingMessage { delivery, answer: timer, ..outgoing });
         }
-        super::handling::choose_encoding(exec, &mut sender)?;
+        super::handling::choose_encoding(&mut sender);
         match exceeded_limit(&sender, exec.value_bytes_max()) {
             Some(why) => Err(format!("ERR the sender cannot take the message back: {why}").into()),
             None => store(exec, from, sender).map(|()| Frame::Int(1)),

@@ -28,9 +28,6 @@ use std::rc::Rc;
 const TIMERS_PER_WAKE: usize = 64;
 /// The same for the rows that their handlers write.
 const ROW_BYTES_PER_WAKE: usize = 256 * 1024;
-/// Milliseconds between the tries of a message that waits for an upgrade. Each try stores a new due
-/// time, so an older replica that lacks the message never makes a dead letter of it.
-const UPGRADE_PAUSE: u64 = 5_000;
 /// Errors are cut to this many characters, because a panic message can have any length.
 const REASON_CHARS_MAX: usize = 1_000;
 
@@ -89,31 +86,16 @@ pub(super) fn try_message(
         Ok(Err(it)) if it.cause == RefusalCause::Undecodable && mode == TryMode::Tentative => {
             Err(would_fail(&it))
         }
-        // Until all nodes have the extended encoding, no message can be postponed.
-        Ok(Err(refusal)) if awaits_upgrade(&refusal) && !exec.context().extends_entities => {
-            Err(Stop::Unsupported)
-        }
         result => result,
     }
 }
 
-/// Whether a refused message must wait, however long that takes. Its tries are not counted.
-pub(super) fn awaits_upgrade(refusal: &HandlerRefusal) -> bool {
-    refusal.cause == RefusalCause::Upgrade
-}
-
-/// The pause before the next try of a refused message. `None` if it has none. Until all nodes are
-/// upgraded, failures cannot be counted, so the first is the last.
-pub(super) fn backoff(
-    exec: &Execution,
-    delivery: DeliveryState,
-    refusal: &HandlerRefusal,
-) -> Option<u64> {
-    if awaits_upgrade(refusal) {
-        return Some(UPGRADE_PAUSE);
+/// The pause before the next try of a refused message. `None` if it has none.
+pub(super) fn backoff(delivery: DeliveryState, refusal: &HandlerRefusal) -> Option<u64> {
+    if refusal.cause == RefusalCause::Permanent {
+        return None;
     }
-    let pause = BACKOFF.get(usize::try_from(delivery.failures).ok()?)?;
-    (exec.context().extends_entities && refusal.cause != RefusalCause::Permanent).then_some(*pause)
+    BACKOFF.get(usize::try_from(delivery.failures).ok()?).copied()
 }
 
 pub(super) fn shortened(reason: &str) -> String {
@@ -137,14 +119,6 @@ pub(super) fn describe(exec: &Execution, key: &[u8], outgoing: &OutgoingMessage)
         parent: outgoing.delivery.parent,
         timer: outgoing.answer.clone(),
         period: 0,
-    }
-}
-
-pub(super) fn reply(exec: &Execution, reports: Vec<Frame>) -> Frame {
-    if exec.context().extends_entities {
-        Frame::Array(reports)
-    } else {
-        Frame::length(reports.len())
     }
 }
 
@@ -181,7 +155,7 @@ pub(super) fn wake(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
             report => reports.push(report?),
         }
     }
-    Ok(reply(exec, reports.into_iter().map(DeliveryReport::into_frame).chain(progress).collect()))
+    Ok(Frame::Array(reports.into_iter().map(DeliveryReport::into_frame).chain(progress).collect()))
 }
 
 /// Fires a timer that has been removed from `entity`, and stores the result.
@@ -220,20 +194,12 @@ fn fire(
         Err(refusal) => refusal,
     };
     letter.reason = shortened(&refusal.text);
-    if awaits_upgrade(&refusal) && mode == TryMode::Tentative {
-        return Err(would_fail(&refusal));
-    }
-    if let Some(pause) = backoff(exec, delivery, &refusal) {
-        // A waiting timer gets a new due time too, but an earlier one, so that it stays the first.
-        let at = if awaits_upgrade(&refusal) { timer.at.saturating_sub(1) } else { now + pause };
-        timer.delivery.failures += u64::from(!awaits_upgrade(&refusal));
-        entity.timers.push(Timer { at, ..timer });
+    if let Some(pause) = backoff(delivery, &refusal) {
+        timer.delivery.failures += 1;
+        entity.timers.push(Timer { at: now + pause, ..timer });
         if entity.size_above(exec.value_bytes_max()).is_none() {
             store(exec, key, entity)?;
             return Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter });
-        }
-        if awaits_upgrade(&refusal) {
-            return Err(Stop::Unsupported);
         }
         entity.timers.pop();
     }

@@ -4,10 +4,7 @@ use super::{idempotency, tables, topics::last_position};
 use crate::entity::{TAG_SEPARATOR, pause, subscriptions, topics, typed_jobs};
 use crate::{
     commands::execution::{Execution, Stop},
-    common::{
-        failure::{self, FailureText},
-        splitmix,
-    },
+    common::{failure::FailureText, splitmix},
     entity::{
         self, BACKOFF, BodyForm, DeliveryKind, Handled, HandlerRefusal, Handling, HandlingError,
         RefusalCause, SpanId, Waiter, jobs,
@@ -30,8 +27,6 @@ const COMPACT_TIMERS_MIN: usize = 64;
 const RECEIVER_BYTES_MAX: usize = 65_000;
 /// An unknown name is cut to this many characters, because a client can send any name.
 const NAME_CHARS_MAX: usize = 64;
-
-const UPGRADE_NEEDED: &str = "REFUSED - not applied: answers, named timers, retries and the end of an entity are disabled until every node has reported a version that supports them";
 
 pub(super) struct Incoming<'a> {
     pub(super) key: &'a [u8],
@@ -68,11 +63,6 @@ pub(super) fn store(
     if expires_at.is_some_and(|at| at <= exec.wall()) {
         return exec.put(key, None).map(drop);
     }
-    if !exec.context().extends_entities && entity.is_extended() && !is_stored_extended(exec, key)? {
-        // The caller's node may know more about the cluster than the key's coordinator.
-        exec.database()?;
-        return Err(UPGRADE_NEEDED.into());
-    }
     let before = exec.write(key, |stored: &mut StoredEntity| std::mem::replace(stored, entity))?;
     if (is_finished || before.has_ended)
         && let Some(live) = exec.get(key)?
@@ -80,10 +70,6 @@ pub(super) fn store(
         live.expires_at = expires_at;
     }
     Ok(())
-}
-
-fn is_stored_extended(exec: &mut Execution, key: &[u8]) -> Result<bool, Stop> {
-    Ok(exec.read::<StoredEntity>(key)?.is_some_and(|stored| stored.is_extended()))
 }
 
 /// Whether this node has a handler for the message.
@@ -117,8 +103,7 @@ pub(super) fn handle(
     let state = (!entity.has_ended).then_some((entity.version, &entity.state));
     let is_suspect = entities.waiter() == Waiter::ThreadInDoubt;
     let now = exec.wall();
-    let retries = if exec.context().extends_entities { BACKOFF.len() as u64 } else { 0 };
-    let tries_left = failures.map(|failures| retries.saturating_sub(failures));
+    let tries_left = failures.map(|failures| (BACKOFF.len() as u64).saturating_sub(failures));
     let handling = Handling {
         name,
         now,
@@ -155,21 +140,13 @@ pub(super) fn handle(
     };
     let reply = std::mem::take(&mut handled.reply);
     let Some(state) = handled.state.take() else { return Ok(Ok((None, reply))) };
-    let is_new = |it: &OutgoingMessage| {
-        typed_jobs::is_addressed_by(it) || it.answer.contains(&TAG_SEPARATOR)
-    };
-    if !exec.context().has_typed_jobs && handled.outbox.iter().any(is_new) {
-        // The caller's node may know more about the cluster than the key's coordinator.
-        exec.database()?;
-        return refused((failure::TYPED_JOBS_DISABLED.to_owned(), RefusalCause::Upgrade));
-    }
     if let Some((asker, answer)) = incoming.asker {
         handled.outbox.push(answer_to((asker, answer), name, body, Ok(&reply)));
     }
     let (version, state) = (kind.version, state.into());
     let mut next = StoredEntity { version, state, has_ended: false, ..entity.clone() };
-    if let Some(refusal) = tables::apply(exec, &mut next, &handled.rows)? {
-        return refused(refusal);
+    if let Some(why) = tables::apply(exec, &mut next, &handled.rows)? {
+        return refused((why, RefusalCause::Failure));
     }
     let writes_rows = handled.rows.has_writes();
     add_effects(exec, &mut next, incoming, handled)?;
@@ -248,7 +225,6 @@ fn add_effects(
     }
     if !(outbox.is_empty() && timers.is_empty()) {
         let (now, version, parent) = (exec.wall(), exec.version(incoming.key)?, incoming.span);
-        let is_traced = exec.context().extends_entities;
         // An untraced command may handle several messages, so the counter starts at what is stored.
         let (base, mut index) = match parent {
             SpanId::NONE => {
@@ -258,8 +234,7 @@ fn add_effects(
         };
         let mut next_delivery = || {
             index += 1;
-            let traced = DeliveryState { span: base.child(index as u64), parent, failures: 0 };
-            if is_traced { traced } else { DeliveryState::default() }
+            DeliveryState { span: base.child(index as u64), parent, failures: 0 }
         };
         for mut outgoing in outbox {
             if jobs::is_job(&outgoing.to) && !typed_jobs::is_addressed_by(&outgoing) {
@@ -278,7 +253,7 @@ fn add_effects(
             }
         }
     }
-    choose_encoding(exec, entity)?;
+    choose_encoding(entity);
     if ends {
         end(entity)?;
     }
@@ -304,11 +279,6 @@ fn subscribe(
     if timer.name.len() > RECEIVER_BYTES_MAX {
         return Err(format!("ERR a topic's key has at most {RECEIVER_BYTES_MAX} bytes").into());
     }
-    if !exec.context().compacts_outboxes {
-        // The caller's node may know more about the cluster than the key's coordinator.
-        exec.database()?;
-        return Err(topics::DISABLED.into());
-    }
     if timer.body.is_empty() {
         // The read is part of the transaction, so the entity gets exactly the later publications.
         let last = exec.within(Database::ZERO, |exec| last_position(exec, &timer.name))?;
@@ -319,24 +289,12 @@ fn subscribe(
 }
 
 /// Gives an entity the compact encoding if its outbox needs it or gains from it.
-pub(super) fn choose_encoding(exec: &Execution, entity: &mut StoredEntity) -> Result<(), Stop> {
-    let outbox = &mut entity.outbox;
-    if entity.is_compact {
-        return Ok(());
-    } else if exec.context().compacts_outboxes {
-        let bytes = outbox.iter().skip(1).map(|it| it.to.len() + it.body.len()).sum::<usize>();
-        entity.is_compact = bytes >= COMPACT_BYTES_MIN
-            || entity.timers.len() >= COMPACT_TIMERS_MIN
-            || outbox.iter().any(|it| entity::is_sink(&it.to));
-    } else if outbox.iter().any(|it| entity::is_sink(&it.to)) {
-        // The caller's node may know more about the cluster than the key's coordinator.
-        exec.database()?;
-        if outbox.iter().any(|it| topics::is_topic(&it.to)) {
-            return Err(topics::DISABLED.into());
-        }
-        outbox.retain(|it| it.to != entity::LOG);
-    }
-    Ok(())
+pub(super) fn choose_encoding(entity: &mut StoredEntity) {
+    let outbox = &entity.outbox;
+    let bytes = outbox.iter().skip(1).map(|it| it.to.len() + it.body.len()).sum::<usize>();
+    entity.is_compact |= bytes >= COMPACT_BYTES_MIN
+        || entity.timers.len() >= COMPACT_TIMERS_MIN
+        || outbox.iter().any(|it| entity::is_sink(&it.to));
 }
 
 pub(super) fn exceeded_limit(entity: &StoredEntity, bytes_max: usize) -> Option<String> {

@@ -1,12 +1,11 @@
 //! Idempotency keys: an entity handles a message with a given id once, and then repeats its reply.
 //!
 //! The entity holds a few records, and those of producers, inline. More of them move into its
-//! [idempotency tables](crate::types::tables::IdempotencyTables). Until all nodes read these, and if a
-//! reply is too large for a row, a record is *spilled* to a key of its own, which expires. That
-//! needs a transaction.
+//! [idempotency tables](crate::types::tables::IdempotencyTables). If a reply is too large for
+//! a row, its record is *spilled* to a key of its own, which expires. That needs a transaction.
 //!
 //! A spilled record outlasts a restore or a deletion of its entity, so it counts only if the entity
-//! knows it: by a row that stands for it, or by the expiry of the entity's last spilled record.
+//! knows it: by a row that stands for it, or by [`StoredEntity::spilled_until`].
 
 use super::{
     handling::{load, store},
@@ -32,13 +31,11 @@ use std::rc::Rc;
 
 /// The most records inside an entity, all of which travel with each of its writes.
 const INLINE_MAX: usize = 256;
-/// The most inline records of other senders than producers, and their bytes, once tables are enabled.
+/// The most inline records of other senders than producers, and their bytes.
 /// Up to that size, a write costs less than the write of a page.
 const BESIDE_TABLES_MAX: (usize, usize) = (64, 4 * 1024);
 /// Records may fill an entity up to the value size limit divided by this.
 const INLINE_BYTES_DIVISOR: usize = 8;
-/// The most records until all nodes know spilled ones.
-const UNSPILLED_MAX: usize = 4_096;
 /// The row of a spilled record has a longer id only as a hash.
 const ROW_ID_BYTES_MAX: usize = 256;
 /// A producer's record has no reply if the records would then have more bytes than this.
@@ -46,7 +43,7 @@ const PRODUCER_BYTES_MAX: usize = 16 * 1024;
 /// A reply of up to this many bytes is kept in any case.
 const SMALL_REPLY_BYTES: usize = 64;
 
-// No message has an even digest, so an older node refuses each try that finds one of these.
+// No message has an even digest.
 const DIGEST_REPLY_DROPPED: u64 = 2;
 const DIGEST_CANCELLED: u64 = 4;
 const DIGEST_SPILLED: u64 = 6;
@@ -126,11 +123,9 @@ pub(super) fn earlier_reply(
         Some((byte_digest, stored)) => {
             let (reply, field_digest) = FieldDigest::removed_from_reply(&stored).unzip();
             let reply = reply.unwrap_or(stored);
-            if (Earlier { byte_digest, field_digest, reply: &reply }).is_repeated_by(exec, messages)
-            {
+            if (Earlier { byte_digest, field_digest }).is_repeated_by(exec, messages) {
                 return Ok(Some(reply));
             }
-            // The text must not end as in release 0.4.0: see `schema::fallback`.
             let id = Key::from(&id[..]);
             let reason = format!("{}\"{id}\": each message needs its own id", failure::ID_REUSED);
             Err(failure::at_entity(Key::from(key), reason).into())
@@ -146,13 +141,12 @@ pub(super) fn remember(
     messages: &[Invocation],
     reply: &[u8],
 ) -> Result<(), Stop> {
-    // A producer never reuses an id. Without a digest, the entity keeps its encoding.
-    let has_digest = exec.context().extends_entities && producer::of(id).is_none();
-    if !has_digest {
+    // A producer never reuses an id, so its record needs no digest.
+    if producer::of(id).is_some() {
         return insert(exec, key, id, 0, reply);
     }
-    let fields = exec.context().stores_field_digests.then(|| FieldDigest::of_messages(messages));
-    let stored = fields.flatten().and_then(|fields| fields.appended_to_reply(reply));
+    let fields = FieldDigest::of_messages(messages);
+    let stored = fields.and_then(|fields| fields.appended_to_reply(reply));
     insert(exec, key, id, byte_digest(messages), stored.as_deref().unwrap_or(reply))
 }
 
@@ -163,7 +157,7 @@ fn insert(
     mut digest: u64,
     mut reply: &[u8],
 ) -> Result<(), Stop> {
-    let (now, is_upgraded) = (exec.wall(), exec.context().extends_entities);
+    let now = exec.wall();
     let mut entity = Rc::unwrap_or_clone(load(exec, key)?);
     entity.drop_expired_records(now)?;
     let sender = producer::of(id);
@@ -174,7 +168,7 @@ fn insert(
     let bytes = inline.sum::<usize>() + id.len();
     let bytes_max = exec.value_bytes_max() / INLINE_BYTES_DIVISOR;
     let reply_max = PRODUCER_BYTES_MAX.min(bytes_max).saturating_sub(bytes).max(SMALL_REPLY_BYTES);
-    if is_upgraded && sender.is_some() && reply.len() > reply_max {
+    if sender.is_some() && reply.len() > reply_max {
         digest = DIGEST_REPLY_DROPPED;
         reply = &[];
     }
@@ -182,7 +176,8 @@ fn insert(
     let record =
         IdempotencyRecord { id: id.clone(), at: now, reply: Bytes::copy_from_slice(reply), digest };
     let paging = *exec.context().paging.unwrap_or(&Paging::DEFAULT);
-    if fits_table(exec, &entity, &record) && (is_full || !suits_header(&entity, &record)) {
+    let fits_row = id.len() + reply.len() + ROW_OVERHEAD_BYTES <= exec.value_bytes_max();
+    if fits_row && (is_full || !suits_header(&entity, &record)) {
         // Inline records would travel with each further write.
         let inline = std::mem::take(&mut entity.idempotency).into_iter();
         let (producers, others) = inline.partition(|it| producer::of(&it.id).is_some());
@@ -190,34 +185,19 @@ fn insert(
         for record in others.iter().chain([&record]) {
             entity.idempotency_tables.insert(&mut entity.tables, record, paging)?;
         }
-    } else if is_upgraded && is_full {
+    } else if is_full {
         spill(exec, key, &record)?;
-        if exec.context().stores_field_digests {
-            // A later `spilled_until` would revive the records of an undone history.
-            let row = IdempotencyRecord {
-                id: row_id(id),
-                at: now,
-                reply: Bytes::new(),
-                digest: DIGEST_SPILLED,
-            };
-            entity.idempotency_tables.insert(&mut entity.tables, &row, paging)?;
-        } else {
-            entity.spilled_until = entity.spilled_until.max(record.expires_at());
-        }
-    } else if entity.idempotency.len() >= UNSPILLED_MAX {
-        let reason =
-            format!("it remembers {UNSPILLED_MAX} ids, and no more until all nodes are upgraded");
-        return Err(failure::at_entity(Key::from(key), reason).into());
+        let row = IdempotencyRecord {
+            id: row_id(id),
+            at: now,
+            reply: Bytes::new(),
+            digest: DIGEST_SPILLED,
+        };
+        entity.idempotency_tables.insert(&mut entity.tables, &row, paging)?;
     } else {
         entity.idempotency.push_back(record);
     }
     store(exec, key, entity)
-}
-
-fn fits_table(exec: &Execution, entity: &StoredEntity, record: &IdempotencyRecord) -> bool {
-    // An existing table proves that all nodes have reported the format.
-    (exec.context().stores_idempotency_tables || !entity.idempotency_tables.is_empty())
-        && record.id.len() + record.reply.len() + ROW_OVERHEAD_BYTES <= exec.value_bytes_max()
 }
 
 /// Whether a record should stay inline. Only a producer's record does beside a table, because the

@@ -8,8 +8,7 @@ use super::{
 };
 use super::{
     delivery::{
-        TryMode, awaits_upgrade, backoff, describe, give_up, is_decline, reply, shortened,
-        stored_message, try_message,
+        TryMode, backoff, describe, give_up, is_decline, shortened, stored_message, try_message,
     },
     topics::append,
     typed_jobs,
@@ -176,7 +175,7 @@ fn deliver_batch(
     } else if !blocked.is_empty() {
         return Err(decline);
     }
-    Ok(reply(exec, reports))
+    Ok(Frame::Array(reports))
 }
 
 /// Returns the positions of a batch's messages. A message that this node does not know is tried
@@ -318,19 +317,14 @@ fn after_refusal(
     let (delivery, max) = (outgoing.delivery, exec.value_bytes_max());
     let is_ask = outgoing.kind == DeliveryKind::Ask;
     let is_final_answer = is_ask && refusal.cause == RefusalCause::Deliberate;
-    if let Some(pause) = backoff(exec, delivery, refusal).filter(|_| !is_final_answer) {
-        let failures = delivery.failures + u64::from(!awaits_upgrade(refusal));
-        let delivery = DeliveryState { failures, ..delivery };
+    if let Some(pause) = backoff(delivery, refusal).filter(|_| !is_final_answer) {
+        let delivery = DeliveryState { failures: delivery.failures + 1, ..delivery };
         let not_before = exec.wall() + pause;
         sender.outbox.insert(index, OutgoingMessage { not_before, delivery, ..outgoing.clone() });
         if sender.size_above(max).is_none() {
             return Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter });
         }
         sender.outbox.remove(index);
-        if awaits_upgrade(refusal) {
-            sender.outbox.insert(index, outgoing);
-            return Err(Stop::Unsupported);
-        }
     }
     let mut is_answered = false;
     if is_ask {

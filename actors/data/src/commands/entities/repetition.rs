@@ -1,6 +1,6 @@
 //! Repetitions: whether messages are those that an idempotency record was written for.
 //!
-//! A record has a *byte digest*, which all releases compare. It may also have a
+//! A record has a *byte digest*. It may also have a
 //! [field digest](crate::entity::field_digest), which holds across edits of the messages' types.
 
 use crate::{
@@ -8,7 +8,6 @@ use crate::{
     common::splitmix,
     entity::{self, BodyForm, Invocation, field_digest::FieldDigest, schema},
 };
-use bytes::Bytes;
 
 /// A body is decoded this often to find a hash map in it, which gets a random order each time.
 const ORDER_SAMPLES: usize = 32;
@@ -20,22 +19,19 @@ const ADDED_ZEROS_MAX: usize = 16;
 const PADDED_BYTES_MAX: usize = 16 * 1024;
 
 /// The parts of an idempotency record that describe its messages.
-pub(super) struct Earlier<'a> {
+pub(super) struct Earlier {
     pub(super) byte_digest: u64,
     pub(super) field_digest: Option<FieldDigest>,
-    pub(super) reply: &'a [u8],
 }
 
-impl Earlier<'_> {
+impl Earlier {
     pub(super) fn is_repeated_by(&self, exec: &Execution, messages: &[Invocation]) -> bool {
         let plain = without_schemas(messages);
         let has_same_bytes = || is_repetition(exec, self.byte_digest, &plain);
         let (Some(earlier), Some(fields)) =
             (&self.field_digest, FieldDigest::of_messages(messages))
         else {
-            return has_same_bytes()
-                || differs_by_added_fields(self.byte_digest, &plain)
-                || is_repetition_across_releases(exec, self.byte_digest, self.reply, messages);
+            return has_same_bytes() || differs_by_added_fields(self.byte_digest, &plain);
         };
         // A renamed field or variant is known only by its position.
         let may_be_renamed = earlier.has_aliases || fields.has_aliases;
@@ -108,29 +104,7 @@ fn is_repetition(exec: &Execution, earlier: u64, messages: &[Invocation]) -> boo
         || (earlier >> 32 == digest >> 32 && !messages.iter().all(has_stable_order))
 }
 
-/// Whether `messages` may repeat those that a node of release 0.4.0 has recorded. Its digest covers
-/// the schemas.
-fn is_repetition_across_releases(
-    exec: &Execution,
-    earlier: u64,
-    reply: &[u8],
-    messages: &[Invocation],
-) -> bool {
-    let has_schema = |bytes: &Bytes| schema::split(bytes).is_some();
-    if messages.iter().all(|it| it.form == BodyForm::Binary && !has_schema(&it.body)) {
-        // A reply has a schema only if its message had one. The digests may then differ.
-        return schema::split(reply).is_some()
-            || entity::atomic_replies(&reply.into()).is_some_and(|all| all.iter().any(has_schema));
-    }
-    let without_digest = |it: &Invocation| {
-        let body = FieldDigest::removed_from(&it.body).map(|(body, _)| body.into());
-        Invocation { body: body.unwrap_or_else(|| it.body.clone()), ..it.clone() }
-    };
-    is_repetition(exec, earlier, messages)
-        || is_repetition(exec, earlier, &Vec::from_iter(messages.iter().map(without_digest)))
-}
-
-/// The messages as a client of release 0.4.0 sends them.
+/// A byte digest covers only the values, because their schemas change with their types.
 fn without_schemas(messages: &[Invocation]) -> Vec<Invocation> {
     messages.iter().map(|it| Invocation { body: schema::strip(&it.body), ..it.clone() }).collect()
 }

@@ -6,8 +6,7 @@
 use super::{
     arity_error,
     delivery::{
-        TryMode, awaits_upgrade, backoff, describe, give_up, is_decline, reply, shortened,
-        stored_message, try_message,
+        TryMode, backoff, describe, give_up, is_decline, shortened, stored_message, try_message,
     },
     handling::{is_known, load, store},
     outbox::{BYTES_MAX, TIME_MAX},
@@ -21,6 +20,7 @@ use crate::{
         subscriptions::{Cursor, TopicEvent, timer_body},
         topics::TopicPage,
     },
+    frame::Frame,
     types::entity::{DeliveryState, OutgoingMessage, StoredEntity, Timer},
     value::Key,
 };
@@ -38,7 +38,7 @@ pub(super) fn consume(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let page = TopicPage::read_from(page.clone().into()).ok_or(SYNTAX)?;
     let stored = load(exec, key)?.timers.iter().find(|it| it.name == *topic).cloned();
     let cursor = stored.as_ref().and_then(Cursor::of).filter(|it| it.pack() == *expected);
-    let Some((timer, cursor)) = stored.zip(cursor) else { return Ok(reply(exec, Vec::new())) };
+    let Some((timer, cursor)) = stored.zip(cursor) else { return Ok(Frame::Array(Vec::new())) };
     // Without a handler, every message would become a dead letter. The topic keeps them instead.
     let has_handler = is_known(exec, key, &timer.message);
     let mode = if has_handler { TryMode::of(options) } else { TryMode::Tentative };
@@ -74,7 +74,7 @@ pub(super) fn consume(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
             break;
         }
     }
-    Ok(reply(exec, reports))
+    Ok(Frame::Array(reports))
 }
 
 /// Whether the outbox must shrink first. With an empty outbox, a wait would never end.
@@ -122,13 +122,11 @@ impl Subscriber<'_> {
                 self.timer = advanced;
                 return Ok(DeliveryReport { outcome: DeliveryOutcome::Handled, letter });
             }
-            // The topic keeps the message, and no older node gives it up.
-            Err(refusal) if awaits_upgrade(&refusal) => return Err(Stop::Unsupported),
             Err(refusal) => refusal,
         };
         let place = format!("{} at position {}", Key::from(&topic[..]), event.position);
         letter.reason = format!("{} ({place})", shortened(&refusal.text));
-        if backoff(exec, delivery, &refusal).is_some() {
+        if backoff(delivery, &refusal).is_some() {
             self.timer.delivery.failures += 1;
             store(exec, self.key, with_timer(entity, &self.timer))?;
             return Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter });

@@ -5,8 +5,7 @@ use crate::{
     commands::execution::{CommandResult, Execution, Stop},
     common::{args::SYNTAX, number::integer},
     entity::{
-        HANDLER_TIME, Handled, HandlerRefusal, Handling, HandlingError, RefusalCause,
-        TABLES_DISABLED, Waiter,
+        HANDLER_TIME, Handled, HandlerRefusal, Handling, HandlingError, RefusalCause, Waiter,
     },
     frame::Frame,
     types::{
@@ -69,25 +68,19 @@ pub(super) fn run_with_rows(
     }
 }
 
-/// Applies a handler's changes to the entity that results from its message. Returns the reason and
-/// the cause if they are refused.
+/// Applies a handler's changes to the entity that results from its message. Returns the reason if
+/// they are refused.
 pub(super) fn apply(
     exec: &Execution,
     entity: &mut StoredEntity,
     changes: &TableChanges,
-) -> Result<Option<(String, RefusalCause)>, Stop> {
+) -> Result<Option<String>, Stop> {
     let context = exec.context();
-    // Existing rows prove that all nodes have reported the format, whatever this node has heard.
-    if changes.uses_tables() && !context.stores_tables && entity.tables.is_none() {
-        // The caller's node may know more about the cluster than the key's coordinator.
-        exec.database()?;
-        return Ok(Some((TABLES_DISABLED.to_owned(), RefusalCause::Upgrade)));
-    }
     if !changes.has_writes() {
         return Ok(None);
     }
     if let Err(why) = changes.check_row_sizes(context.value_bytes_max) {
-        return Ok(Some((why, RefusalCause::Failure)));
+        return Ok(Some(why));
     }
     let is_inline = context.entities.waiter() != Waiter::Unlimited && !exec.is_offloaded();
     if is_inline && changes.rows().count() > INLINE_CHANGES_MAX {

@@ -108,7 +108,7 @@ fn keep(
     short: Bytes,
 ) -> Result<(), Stop> {
     entity.outbox.push_back(answer);
-    choose_encoding(exec, &mut entity)?;
+    choose_encoding(&mut entity);
     if exceeded_limit(&entity, exec.value_bytes_max()).is_some()
         && let Some(answer) = entity.outbox.back_mut()
     {

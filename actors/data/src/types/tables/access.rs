@@ -120,11 +120,6 @@ pub struct TableChanges(pub(super) BTreeMap<String, TableChange>);
 
 impl TableChanges {
     #[must_use]
-    pub fn uses_tables(&self) -> bool {
-        !self.0.is_empty()
-    }
-
-    #[must_use]
     pub fn has_writes(&self) -> bool {
         self.0.values().any(|change| change.is_cleared || !change.rows.is_empty())
     }
