@@ -10,7 +10,7 @@
 #![allow(clippy::print_stdout, reason = "an example prints its results")]
 
 use serde::{Deserialize, Serialize};
-use simpledynamo::{Cx, Handle, Ring, entity};
+use simpledynamo::{Cx, Handle, JobCx, Ring, entity};
 use std::{error::Error, time::Duration};
 use tokio::{
     sync::mpsc::{self, UnboundedSender},
@@ -68,11 +68,11 @@ entity!(Session as "session": Touch, Check);
 fn join(out: &UnboundedSender<String>) -> Result<Vec<Ring>, Box<dyn Error>> {
     let join = |id| {
         let out = out.clone();
-        let send = move |Mail { to, text }: Mail, id: String| {
-            let sent = out.send(format!("mail to {to}: {text} ({id})"));
+        let send = move |Mail { to, text }: Mail, cx: JobCx| {
+            let sent = out.send(format!("mail to {to}: {text} ({})", cx.id));
             async { sent }
         };
-        Ring::open("cluster.toml")?.with::<Session>().jobs("mail", send).join(id)
+        Ring::open("cluster.toml")?.with::<Session>().job("mail", send).join(id)
     };
     Ok([5554, 5556, 5558, 5560, 5562].into_iter().map(join).collect::<Result<_, _>>()?)
 }

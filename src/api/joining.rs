@@ -1,12 +1,11 @@
 //! The builder that starts a program's node or client.
 
 use super::{
-    Components, JobCx, JobError, JoinError, RetryPolicy, Ring, Stopping, add_types, client,
-    jobs::JobFunctions,
+    Components, JoinError, Ring, Stopping, client,
     life_cycle::RunningProgram,
     node::{self, ApiSettings},
     own_tasks::TaskFunctions,
-    remote::{ActorRegistry, RemoteActor},
+    registration_methods, user_code,
 };
 use crate::{
     config::{Cluster, Login, Secret},
@@ -17,22 +16,18 @@ use crate::{
     },
 };
 use log::error;
-use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_actors::{
     common::clock::Clock,
     entity::{
-        Entity, EntityType, EntityTypes, Job,
-        supervision::{DryRuns, Policy, STACK_BYTES, SelfRestart},
-        workflow::Workflow,
+        EntityTypes,
+        supervision::{DryRuns, Policy, SelfRestart},
     },
     messages::NodeHandle,
 };
 use simpledynamo_protocol::ring::NodeId;
 use std::{
-    fmt,
     path::{Path, PathBuf},
     process::Termination,
-    thread,
 };
 use tokio::{
     runtime,
@@ -48,9 +43,7 @@ use tokio::{
 #[derive(Debug)]
 pub struct Joining {
     paths: ClusterPaths,
-    types: Vec<EntityType>,
-    jobs: JobFunctions,
-    actors: ActorRegistry,
+    components: Components,
     tasks: TaskFunctions,
     dry_runs: Option<DryRuns>,
     self_restart: Option<SelfRestart>,
@@ -71,20 +64,18 @@ impl Ring {
     }
 }
 
-/// The validated entity types and job functions that a program adds to its node.
+/// The validated components and the tasks that a program adds to its node.
 pub(crate) struct Registrations {
     pub(crate) entities: EntityTypes,
-    jobs: JobFunctions,
-    actors: ActorRegistry,
+    components: Components,
     tasks: TaskFunctions,
 }
 
 impl Registrations {
     #[cfg(feature = "cli")]
     pub(crate) fn has_code(&self) -> bool {
-        let Registrations { entities, jobs, actors, tasks } = self;
-        *entities != EntityTypes::NONE
-            || !(jobs.is_empty() && actors.is_empty() && tasks.is_empty())
+        let Components { types, jobs, actors } = &self.components;
+        !(types.is_empty() && jobs.is_empty() && actors.is_empty() && self.tasks.is_empty())
     }
 
     /// Starts the program's jobs, actors and tasks. Must be called on the node's thread.
@@ -94,7 +85,7 @@ impl Registrations {
         cluster: &Cluster,
         me: NodeId,
     ) -> Result<RunningProgram, JoinError> {
-        let Registrations { entities, jobs, actors, tasks } = self;
+        let Registrations { entities, components: Components { jobs, actors, .. }, tasks } = self;
         let (clock, value_bytes_max) = (Clock::system(), cluster.limits.inline_bytes());
         let settings = ApiSettings {
             me,
@@ -116,9 +107,7 @@ impl Joining {
     pub(crate) fn new(paths: ClusterPaths) -> Joining {
         Joining {
             paths,
-            types: Vec::new(),
-            jobs: JobFunctions::default(),
-            actors: ActorRegistry::default(),
+            components: Components::new(),
             tasks: TaskFunctions::default(),
             dry_runs: None,
             self_restart: None,
@@ -132,104 +121,25 @@ impl Joining {
         self,
         default: Policy,
     ) -> Result<(ClusterPaths, Registrations), JoinError> {
-        let Joining { paths, types, jobs, actors, tasks, .. } = self;
-        let entities = if types.is_empty() {
-            EntityTypes::NONE
-        } else {
-            EntityTypes::new(types).map_err(JoinError)?.bounded()
-        };
-        jobs.check()?;
-        actors.check()?;
+        let Joining { paths, components, tasks, .. } = self;
+        let mut entities = components.entity_types()?;
+        if entities != EntityTypes::NONE {
+            entities = entities.bounded();
+        }
+        components.jobs.check()?;
+        components.actors.check()?;
         Policy {
             dry_runs: self.dry_runs.unwrap_or(default.dry_runs),
             self_restart: self.self_restart.unwrap_or(default.self_restart),
         }
         .install();
-        Ok((paths, Registrations { entities, jobs, actors, tasks }))
+        Ok((paths, Registrations { entities, components, tasks }))
     }
 
-    /// Registers an entity type.
-    #[must_use]
-    pub fn with<E: Entity>(mut self) -> Joining {
-        self.types.push(E::entity_type());
-        self
-    }
+    registration_methods!(#[must_use]);
 
-    /// Registers a [`Workflow`].
-    #[must_use]
-    pub fn workflow<W: Workflow>(self) -> Joining {
-        self.register(Components::new().workflow::<W>())
-    }
-
-    /// Registers entity types, jobs and workflows that the program shares with its tests.
-    #[must_use]
-    pub fn register(mut self, components: Components) -> Joining {
-        add_types(&mut self.types, components.types);
-        self.jobs.extend(components.jobs);
-        self
-    }
-
-    /// Registers the function of a typed [`Job`].
-    ///
-    /// A job is retried, at any node that has registered it, until the function returns `Ok` or a
-    /// [permanent](JobError::permanent) error, or its [`RetryPolicy`] ends it. All job functions
-    /// share one dedicated thread.
-    #[must_use]
-    pub fn worker<I, O, F, D>(mut self, job: Job<I, O>, function: F) -> Joining
-    where
-        I: DeserializeOwned,
-        O: Serialize + DeserializeOwned + 'static,
-        F: Fn(I, JobCx) -> D + Send + 'static,
-        D: Future<Output = Result<O, JobError>> + 'static,
-    {
-        self.jobs.add_typed(job, function);
-        self
-    }
-
-    /// Registers the function that runs untyped jobs named `name`, which handlers create with
-    /// [`Cx::job`](crate::Cx::job).
-    ///
-    /// A job is retried, at any node that has registered its name, until the function returns `Ok`
-    /// or its [`RetryPolicy`] makes it a dead letter.
-    ///
-    /// All job functions share one dedicated thread. Registering a name again replaces its
-    /// function.
-    #[must_use]
-    pub fn job<J, F, D, E>(mut self, name: &str, function: F) -> Joining
-    where
-        J: DeserializeOwned,
-        F: Fn(J, JobCx) -> D + Send + 'static,
-        D: Future<Output = Result<(), E>> + 'static,
-        E: fmt::Display,
-    {
-        self.jobs.add(name, function);
-        self
-    }
-
-    /// Like [`job`](Self::job), for a function that needs only the job's [id](JobCx::id).
-    #[must_use]
-    pub fn jobs<J, F, D, E>(self, name: &str, function: F) -> Joining
-    where
-        J: DeserializeOwned,
-        F: Fn(J, String) -> D + Send + 'static,
-        D: Future<Output = Result<(), E>> + 'static,
-        E: fmt::Display,
-    {
-        self.job(name, move |job, cx: JobCx| function(job, cx.id))
-    }
-
-    /// Sets how this node retries the jobs named `name`.
-    #[must_use]
-    pub fn retry(mut self, name: &str, policy: RetryPolicy) -> Joining {
-        self.jobs.set_policy(name, policy);
-        self
-    }
-
-    /// Sets how many jobs named `name` this node runs at a time, by default 64. Each name has its
-    /// own limit.
-    #[must_use]
-    pub fn concurrency(mut self, name: &str, jobs: usize) -> Joining {
-        self.jobs.set_concurrency(name, jobs);
+    fn change(mut self, change: impl FnOnce(&mut Components)) -> Joining {
+        change(&mut self.components);
         self
     }
 
@@ -249,36 +159,6 @@ impl Joining {
         D: Future<Output: Termination> + 'static,
     {
         self.tasks.add(task);
-        self
-    }
-
-    /// Registers a [remote actor](crate::remote) under `name`. It runs on its own thread.
-    ///
-    /// `create` gets a handle to the cluster and the node's id. It is called when the node starts,
-    /// and again after the actor has panicked or stopped.
-    #[must_use]
-    pub fn actor<A: RemoteActor>(
-        mut self,
-        name: &str,
-        create: impl Fn(Ring, u32) -> A + Send + Sync + 'static,
-    ) -> Joining {
-        self.actors.add(name, create);
-        self
-    }
-
-    /// Registers a singleton: a [remote actor](crate::remote) that runs at one of the nodes that
-    /// register `name`, and moves when that node dies. [`Ring::singleton`] returns its address.
-    ///
-    /// `create` gets a handle to the cluster, the node's id and the instance's fencing token. Two
-    /// instances can overlap, but once the newer one has started, no write through the handle of
-    /// the older one takes effect. `docs/singletons.md` in the repository is the guide.
-    #[must_use]
-    pub fn singleton<A: RemoteActor>(
-        mut self,
-        name: &str,
-        create: impl Fn(Ring, u32, u64) -> A + Send + Sync + 'static,
-    ) -> Joining {
-        self.actors.add_singleton(name, create);
         self
     }
 
@@ -367,10 +247,7 @@ impl Joining {
                 error!("{broken}");
             }
         };
-        let thread = thread::Builder::new().name(format!("node {id}")).stack_size(STACK_BYTES);
-        let thread = thread
-            .spawn(main)
-            .map_err(|error| JoinError(format!("cannot start the node's thread: {error}")))?;
+        let thread = user_code::spawn(&format!("node {id}"), main)?;
         let ring = started_rx
             .recv()
             .map_err(|_| JoinError("the node ended during startup".to_owned()))??;
@@ -384,12 +261,12 @@ impl Joining {
     /// The configuration is invalid, a thread cannot be started, or job functions were registered.
     /// Only nodes can run jobs and remote actors.
     pub fn visit(self) -> Result<Ring, JoinError> {
-        if !self.jobs.is_empty() {
+        if !self.components.jobs.is_empty() {
             return Err(JoinError(
                 "a client cannot run jobs: use `join` instead of `visit`".to_owned(),
             ));
         }
-        if !self.actors.is_empty() {
+        if !self.components.actors.is_empty() {
             return Err(JoinError(
                 "a client cannot run remote actors: use `join` instead of `visit`".to_owned(),
             ));
@@ -405,9 +282,9 @@ impl Joining {
         let producer = super::retries::random_producer()?;
         let (requests, incoming) = mpsc::unbounded_channel();
         let (stop, mut stopped) = signal::channel(false);
-        let no_thread = |error| JoinError(format!("cannot start the client thread: {error}"));
         let runtime = runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(no_thread)?;
+        let runtime =
+            runtime.map_err(|error| JoinError(format!("cannot start a runtime: {error}")))?;
         let handle = runtime.handle().clone();
         let main = move || {
             LocalSet::new().block_on(&runtime, async move {
@@ -417,8 +294,8 @@ impl Joining {
                 }
             });
         };
-        let thread = thread::Builder::new().name("client".to_owned()).spawn(main);
-        Ok(Ring::new(requests, handle, None, producer).owning(thread.map_err(no_thread)?, stop))
+        let thread = user_code::spawn("client", main)?;
+        Ok(Ring::new(requests, handle, None, producer).owning(thread, stop))
     }
 }
 

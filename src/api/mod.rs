@@ -24,11 +24,12 @@ mod tells;
 #[cfg(test)]
 mod tests;
 mod topic;
+pub(crate) mod user_code;
 mod watch;
 
 pub use atomic::{EntityCall, EntityCalls};
 pub use components::Components;
-pub(crate) use components::add_types;
+pub(crate) use components::registration_methods;
 pub use entity_ref::EntityRef;
 pub use errors::{Failed, JoinError};
 pub(crate) use jobs::JobFunctions;

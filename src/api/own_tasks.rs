@@ -1,16 +1,14 @@
 //! A program's own tasks, such as a web server, which run beside its node.
 
-use super::{JoinError, Ring};
+use super::{JoinError, Ring, user_code};
 use futures::future::{FutureExt, LocalBoxFuture, Shared, join_all};
 use parking_lot::Mutex;
-use simpledynamo_actors::entity::supervision::STACK_BYTES;
 use std::{
     cell::Cell,
     fmt,
     pin::Pin,
     process::{ExitCode, Termination},
     task::{Context, Poll},
-    thread,
 };
 use tokio::sync::oneshot;
 
@@ -84,10 +82,7 @@ impl TaskFunctions {
                 // The node may have stopped.
                 let _ = end.send(code);
             };
-            let thread = thread::Builder::new().name("serve".to_owned()).stack_size(STACK_BYTES);
-            thread.spawn(log::inherit(main)).map_err(|error| {
-                JoinError(format!("cannot start the thread of a task: {error}"))
-            })?;
+            user_code::spawn("serve", main)?;
             results.push(result.shared());
         }
         Ok(OwnTasks { stop: Cell::new(Some(stop)), results })

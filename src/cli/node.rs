@@ -8,7 +8,7 @@ use super::{
     ClusterPaths, Failure, file_edits, host_name::HostName, in_runtime, join::JoinArguments, out,
 };
 use crate::{
-    api::Registrations,
+    api::{Registrations, user_code},
     common::{logger, pidfile::PidFile},
     config::Cluster,
     server::{
@@ -18,10 +18,7 @@ use crate::{
 };
 use clap::Args;
 use nix::unistd;
-use simpledynamo_actors::{
-    entity::{EntityTypes, supervision::STACK_BYTES},
-    platform,
-};
+use simpledynamo_actors::{entity::EntityTypes, platform};
 use simpledynamo_protocol::ring::NodeId;
 use std::{
     env, os::unix::process::CommandExt, path::Path, process::Command, thread, time::Duration,
@@ -120,8 +117,7 @@ pub(super) fn run(
 fn with_handler_stack<T: Send + 'static>(
     main: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {
-    let thread = thread::Builder::new().name("node".to_owned()).stack_size(STACK_BYTES).spawn(main);
-    let thread = thread.map_err(|error| format!("cannot start the node's thread: {error}"))?;
+    let thread = user_code::spawn("node", main).map_err(|error| error.to_string())?;
     thread.join().unwrap_or_else(|_| Err("the node panicked".to_owned()))
 }
 

@@ -4,6 +4,7 @@ use super::{
     Entities, Failure,
     observations::{Observation, Observations},
 };
+use crate::api::user_code;
 use simpledynamo_actors::flow::{Span, SpanOutcome};
 use simpledynamo_data::common::failure::FailureText;
 use simpledynamo_data::entity::topics::is_topic;
@@ -20,11 +21,7 @@ use simpledynamo_protocol::{
     command::Reply,
     record::Key,
 };
-use std::{
-    fmt::Display,
-    panic::{AssertUnwindSafe, catch_unwind},
-    rc::Rc,
-};
+use std::{fmt::Display, rc::Rc};
 
 type NamedCondition = (String, Rc<dyn Fn(&Entities) -> bool>);
 
@@ -291,13 +288,10 @@ fn evaluate(
     (name, holds): &NamedCondition,
     entities: &Entities,
 ) -> Result<(), RunFinding> {
-    let detail = match catch_unwind(AssertUnwindSafe(|| holds(entities))) {
+    let detail = match user_code::catch(|| holds(entities)) {
         Ok(true) => return Ok(()),
         Ok(false) => String::new(),
-        Err(panic) => {
-            let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
-            text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default()
-        }
+        Err(panic) => panic,
     };
     let detail = detail + &entities.describe_observed();
     Err(RunFinding::new(format!("{what} \"{name}\" is violated"), detail))

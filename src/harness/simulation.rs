@@ -10,20 +10,14 @@ use super::{
     sleep,
 };
 use crate::{
-    Components, Failed, Job, JobCx, JobError, RetryPolicy, Ring, Workflow,
-    api::{
-        JobFunctions, add_types,
-        remote::{ActorRegistry, RemoteActor},
-    },
+    Components, Failed, Ring,
+    api::{registration_methods, remote::RemoteActor},
 };
 use futures::future::{FutureExt, LocalBoxFuture, TryFutureExt, select};
-use serde::{Serialize, de::DeserializeOwned};
-use simpledynamo_actors::{
-    entity::{Entity, EntityTypes},
-    harness::quietly,
-};
+use serde::Serialize;
+use simpledynamo_actors::harness::quietly;
 use simpledynamo_protocol::checker::{entities::emptiness, history::History};
-use std::{cell::Cell, fmt, ops::RangeInclusive, pin::pin, rc::Rc, time::Duration};
+use std::{cell::Cell, ops::RangeInclusive, pin::pin, rc::Rc, time::Duration};
 
 const DEFAULT_SEEDS: RangeInclusive<u64> = 1..=20;
 const DEFAULT_WINDOW: Duration = Duration::from_secs(3);
@@ -36,11 +30,14 @@ type Workload = Rc<dyn Fn(Ring, Rng) -> LocalBoxFuture<'static, Result<(), Faile
 ///
 /// Besides your invariants, each run checks that the entities are linearizable, that their handlers
 /// are deterministic, and that there is no panic and no dead letter.
+///
+/// All nodes get the registered components. Jobs and actors run in simulated time, and pause and
+/// crash with their node. All runs share a job's function, so it should keep no state outside
+/// entities. Registering two entity types of one name panics.
 #[must_use = "call run() or start()"]
 pub struct Simulation {
     config: Config,
-    jobs: JobFunctions,
-    actors: ActorRegistry,
+    components: Components,
     new_version: Option<Program>,
     rolls_back: bool,
     views: ActorViews,
@@ -64,8 +61,7 @@ impl Simulation {
     pub fn new() -> Simulation {
         Simulation {
             config: Config::new(0),
-            jobs: JobFunctions::default(),
-            actors: ActorRegistry::default(),
+            components: Components::new(),
             new_version: None,
             rolls_back: false,
             views: ActorViews::default(),
@@ -78,93 +74,12 @@ impl Simulation {
         }
     }
 
-    /// Registers an entity type on all nodes.
-    ///
-    /// # Panics
-    /// If another type has the same name.
-    pub fn with<E: Entity>(mut self) -> Simulation {
-        self.config = self.config.with::<E>();
-        self
-    }
+    registration_methods!();
 
-    /// Registers a workflow on all nodes.
-    ///
-    /// # Panics
-    /// If an entity type has the same name.
-    pub fn workflow<W: Workflow>(self) -> Simulation {
-        self.register(Components::new().workflow::<W>())
-    }
-
-    /// Registers a program's entity types, jobs and workflows on all nodes.
-    ///
-    /// # Panics
-    /// If two types have the same name.
-    pub fn register(mut self, components: Components) -> Simulation {
-        let mut types = Vec::from_iter(self.config.entities.iter().cloned());
-        add_types(&mut types, components.types);
-        self.config.entities = EntityTypes::new(types).unwrap_or_else(|wrong| panic!("{wrong}"));
-        self.jobs.extend(components.jobs);
-        self
-    }
-
-    /// Registers a job function on all nodes, like [`Joining::job`](crate::Joining::job). It runs
-    /// in simulated time, and dies with its node. All runs share the function, so it should keep no
-    /// state outside entities.
-    pub fn job<J, F, D, E>(mut self, name: &str, function: F) -> Simulation
-    where
-        J: DeserializeOwned,
-        F: Fn(J, JobCx) -> D + Send + 'static,
-        D: Future<Output = Result<(), E>> + 'static,
-        E: fmt::Display,
-    {
-        self.jobs.add(name, function);
-        self
-    }
-
-    /// Registers the function of a typed job on all nodes, like
-    /// [`Joining::worker`](crate::Joining::worker). It runs like that of [`Simulation::job`].
-    pub fn worker<I, O, F, D>(mut self, job: Job<I, O>, function: F) -> Simulation
-    where
-        I: DeserializeOwned,
-        O: Serialize + DeserializeOwned + 'static,
-        F: Fn(I, JobCx) -> D + Send + 'static,
-        D: Future<Output = Result<O, JobError>> + 'static,
-    {
-        self.jobs.add_typed(job, function);
-        self
-    }
-
-    /// Sets a job's retry policy, like [`Joining::retry`](crate::Joining::retry).
-    pub fn retry(mut self, name: &str, policy: RetryPolicy) -> Simulation {
-        self.jobs.set_policy(name, policy);
-        self
-    }
-
-    /// Sets how many jobs of a name each node runs at a time, like
-    /// [`Joining::concurrency`](crate::Joining::concurrency).
-    pub fn concurrency(mut self, name: &str, jobs: usize) -> Simulation {
-        self.jobs.set_concurrency(name, jobs);
-        self
-    }
-
-    /// Registers a remote actor on all nodes, like [`Joining::actor`](crate::Joining::actor). It
-    /// runs in simulated time, and pauses and crashes with its node.
-    pub fn actor<A: RemoteActor>(
-        mut self,
-        name: &str,
-        create: impl Fn(Ring, u32) -> A + Send + Sync + 'static,
-    ) -> Simulation {
-        self.actors.add(name, create);
-        self
-    }
-
-    /// Registers a singleton on all nodes, like [`Joining::singleton`](crate::Joining::singleton).
-    pub fn singleton<A: RemoteActor>(
-        mut self,
-        name: &str,
-        create: impl Fn(Ring, u32, u64) -> A + Send + Sync + 'static,
-    ) -> Simulation {
-        self.actors.add_singleton(name, create);
+    fn change(mut self, change: impl FnOnce(&mut Components)) -> Simulation {
+        change(&mut self.components);
+        let entities = self.components.entity_types();
+        self.config.entities = entities.unwrap_or_else(|wrong| panic!("{wrong}"));
         self
     }
 
@@ -256,7 +171,7 @@ impl Simulation {
     /// Lets handlers panic without failing the test.
     pub fn allow_panics(mut self) -> Simulation {
         self.checks.allows_panics = true;
-        self.actors.hides_panics = true;
+        self.components.actors.hides_panics = true;
         self
     }
 
@@ -340,7 +255,7 @@ impl Simulation {
                 empty = emptiness(&history).map(|why| format!("{why}\n{}", history.replay));
                 has_entity_messages = true;
             }
-            has_other_messages |= self.actors.take_handled() || scenario.has_published();
+            has_other_messages |= self.components.actors.take_handled() || scenario.has_published();
             if let Some(new) = &self.new_version {
                 let has_handled = new.actors.take_handled();
                 has_other_messages |= has_handled;
@@ -365,8 +280,8 @@ impl Simulation {
     fn program(&self) -> Program {
         Program {
             entities: self.config.entities,
-            jobs: self.jobs.clone(),
-            actors: self.actors.clone(),
+            jobs: self.components.jobs.clone(),
+            actors: self.components.actors.clone(),
         }
     }
 
@@ -399,9 +314,9 @@ impl Simulation {
     fn scenario(&self, config: Config) -> Scenario {
         let mut new = self.new_version.clone();
         if let Some(new) = &mut new {
-            new.actors.hides_panics = self.actors.hides_panics;
+            new.actors.hides_panics = self.components.actors.hides_panics;
         }
-        let mut job_names = self.jobs.names();
+        let mut job_names = self.components.jobs.names();
         job_names.extend(new.iter().flat_map(|new| new.jobs.names()));
         Scenario::start(
             config,
@@ -422,7 +337,7 @@ impl Simulation {
         }
         scenario.end_setup();
         // The messages of the setup prove nothing.
-        self.actors.take_handled();
+        self.components.actors.take_handled();
         Ok(())
     }
 

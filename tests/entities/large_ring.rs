@@ -15,11 +15,11 @@ fn workers_share_the_jobs_and_a_watcher_sees_the_last_state_also_during_a_move()
     let (sender, mut received) = tokio::sync::mpsc::unbounded_channel();
     let start = |&id: &u32| {
         let sender = sender.clone();
-        let mail = move |Mail(number), _: String| {
+        let mail = move |Mail(number), _| {
             std::future::ready(sender.send((number, id)).map_err(|_| "the test has ended"))
         };
         let node = joining(&cluster);
-        if id <= 3 { node.jobs("mail", mail).join(id) } else { node.join(id) }.unwrap()
+        if id <= 3 { node.job("mail", mail).join(id) } else { node.join(id) }.unwrap()
     };
     let nodes = Vec::from_iter(ids.iter().map(start));
     runtime().block_on(async {

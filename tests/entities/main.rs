@@ -13,7 +13,7 @@
 
 use fixtures::{Add, Counter, Get};
 use serde::{Deserialize, Serialize};
-use simpledynamo::{Cx, EntityWatch, Failed, Handle, Joining, Ring, entity, entity::Takes};
+use simpledynamo::{Cx, EntityWatch, Failed, Handle, JobCx, Joining, Ring, entity, entity::Takes};
 use std::{
     cell::Cell,
     collections::BTreeSet,
@@ -281,7 +281,7 @@ fn job_waits_for_a_worker_and_is_retried_until_it_succeeds() {
         ask_until_handled::<Clerk, _>(&nodes[0], "a", "one", || Write).await;
         // Restart the last node as a worker for `mail` jobs. Its handler fails the first two tries.
         drop(nodes.pop());
-        let mail = move |Mail(number), id: String| {
+        let mail = move |Mail(number), JobCx { id, .. }| {
             let sender = sender.clone();
             async move {
                 static TRIES: AtomicU64 = AtomicU64::new(0);
@@ -289,7 +289,7 @@ fn job_waits_for_a_worker_and_is_retried_until_it_succeeds() {
                 if TRIES.fetch_add(1, Relaxed) < 2 { Err("no mail server") } else { Ok(()) }
             }
         };
-        let _node = joining(&cluster).jobs("mail", mail).join(IDS[4]).unwrap();
+        let _node = joining(&cluster).job("mail", mail).join(IDS[4]).unwrap();
         let tries = [received.recv().await, received.recv().await, received.recv().await];
         let [Some((1, id)), ..] = &tries else { panic!("{tries:?}") };
         assert!(tries.iter().flatten().all(|(number, again)| (*number, again) == (1, id)));

@@ -155,13 +155,13 @@ impl Target {
 
     fn start(&mut self, id: u32) {
         let mails = self.mails.clone();
-        let mail = move |number: u64, _: String| {
+        let mail = move |number: u64, _| {
             mails.lock().unwrap().insert(number);
             std::future::ready(Ok::<_, !>(()))
         };
         let joining = Ring::open(self.nodes.path("cluster.toml")).unwrap();
         let joining = joining.data_dir(self.nodes.path("data")).with::<Branch>();
-        self.rings.push(joining.jobs("mail", mail).join(id).unwrap());
+        self.rings.push(joining.job("mail", mail).join(id).unwrap());
     }
 
     fn redis(&self, command: &str) -> String {

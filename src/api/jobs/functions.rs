@@ -1,24 +1,17 @@
 //! Job functions: a program's registry of them, and the thread on which they run.
 
 use super::{JobError, RetryPolicy};
-use crate::api::{JoinError, Ring};
+use crate::api::{JoinError, Ring, user_code};
 use bytes::Bytes;
 use futures::future::{FutureExt, LocalBoxFuture, ready};
 use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
-use simpledynamo_actors::entity::{
-    self, Job, Unwritable,
-    supervision::{STACK_BYTES, Watched},
-};
+use simpledynamo_actors::entity::{self, Unwritable, supervision::Watched};
 use simpledynamo_data::entity::{jobs, typed_jobs};
-use std::{
-    collections::BTreeMap, fmt, future::poll_fn, panic::AssertUnwindSafe, pin::pin, sync::Arc,
-    thread,
-};
+use std::{collections::BTreeMap, fmt, future::poll_fn, pin::pin, sync::Arc, task::Poll};
 use tokio::{
-    runtime,
     sync::{mpsc, oneshot},
-    task::{LocalSet, spawn_local},
+    task::spawn_local,
 };
 
 /// The default number of jobs of one name that a node runs at a time.
@@ -36,13 +29,8 @@ pub struct JobCx {
     pub ring: Ring,
 }
 
-/// The result of a try that has succeeded.
-pub(super) enum JobOutput {
-    Untyped,
-    Typed(Result<Vec<u8>, Unwritable>),
-}
-
-pub(super) type TryResult = Result<JobOutput, JobError>;
+/// The function's error, or its encoded result.
+pub(super) type TryResult = Result<Result<Vec<u8>, Unwritable>, JobError>;
 
 type JobFuture = LocalBoxFuture<'static, TryResult>;
 
@@ -71,39 +59,20 @@ pub(super) struct JobTask {
 }
 
 impl JobFunctions {
-    pub(crate) fn add<J, F, D, E>(&mut self, name: &str, function: F)
-    where
-        J: DeserializeOwned,
-        F: Fn(J, JobCx) -> D + Send + 'static,
-        D: Future<Output = Result<(), E>> + 'static,
-        E: fmt::Display,
-    {
-        entity::register_job::<J>(name);
-        self.insert(name.to_owned(), move |job, cx| {
-            let done = function(job, cx);
-            done.map(|end| end.map(|()| JobOutput::Untyped).map_err(|why| why.to_string().into()))
-        });
-    }
-
-    pub(crate) fn add_typed<I, O, F, D>(&mut self, job: Job<I, O>, function: F)
-    where
-        I: DeserializeOwned,
-        O: Serialize + DeserializeOwned + 'static,
-        F: Fn(I, JobCx) -> D + Send + 'static,
-        D: Future<Output = Result<O, JobError>> + 'static,
-    {
-        self.insert(typed_jobs::stored_name(job.name()), move |input, cx| {
-            function(input, cx).map(|end| Ok(JobOutput::Typed(entity::encode_job_value(&end?))))
-        });
-    }
-
-    fn insert<I: DeserializeOwned, D: Future<Output = TryResult> + 'static>(
+    /// `name` is that in the keys of the jobs.
+    pub(crate) fn add<I, O, D>(
         &mut self,
         name: String,
         function: impl Fn(I, JobCx) -> D + Send + 'static,
-    ) {
+    ) where
+        I: DeserializeOwned,
+        O: Serialize + DeserializeOwned + 'static,
+        D: Future<Output = Result<O, JobError>> + 'static,
+    {
         let function = move |input: Bytes, cx| match entity::job(&input) {
-            Ok(input) => function(input, cx).boxed_local(),
+            Ok(input) => {
+                function(input, cx).map(|end| Ok(entity::encode_job_value(&end?))).boxed_local()
+            }
             Err(why) => {
                 ready(Err(format!("cannot deserialize the job: {why}").into())).boxed_local()
             }
@@ -175,19 +144,11 @@ impl JobFunctions {
                 }
             }
         };
-        if !has_thread {
+        if has_thread {
+            user_code::spawn("jobs", move || actix::System::new().block_on(main))?;
+        } else {
             spawn_local(main);
-            return Ok(tasks);
         }
-        let no_thread = |error| JoinError(format!("cannot start the job thread: {error}"));
-        let runtime =
-            runtime::Builder::new_current_thread().enable_all().build().map_err(no_thread)?;
-        let main = log::inherit(move || LocalSet::new().block_on(&runtime, main));
-        thread::Builder::new()
-            .name("jobs".to_owned())
-            .stack_size(STACK_BYTES)
-            .spawn(main)
-            .map_err(no_thread)?;
         Ok(tasks)
     }
 }
@@ -207,18 +168,16 @@ impl JobTask {
         });
         let watched = poll_fn(|context| {
             let _watched = is_watched.then(|| Watched::job(&key));
-            work.as_mut().poll(context)
+            user_code::catch(|| work.as_mut().poll(context)).unwrap_or_else(|text| {
+                Poll::Ready(Err(format!("the function panicked: {text}").into()))
+            })
         });
         let result = tokio::select! {
             biased;
             () = end.closed() => return,
-            result = AssertUnwindSafe(watched).catch_unwind() => result,
+            result = watched => result,
         };
         // The node may have stopped.
-        let _ = end.send(result.unwrap_or_else(|panic| {
-            let text = panic.downcast_ref::<String>().map(String::as_str);
-            let text = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or_default();
-            Err(format!("the function panicked: {text}").into())
-        }));
+        let _ = end.send(result);
     }
 }

@@ -3,7 +3,7 @@
 use super::{
     JobCx, JobError, JobReports, JobWorker, RetryPolicy, WorkerPhase,
     error::NextTry,
-    functions::{JobOutput, JobTask, TryResult},
+    functions::{JobTask, TryResult},
 };
 use crate::api::{Ring, remote::SpanOrigin};
 use simpledynamo_actors::{
@@ -100,22 +100,15 @@ impl JobTry<'_> {
         self.job.type_version
     }
 
-    fn is_typed(&self) -> bool {
-        self.name.starts_with(typed_jobs::NAME_PREFIX)
-    }
-
     async fn run(&self) -> Conclusion {
         let bytes_max = self.worker.executor.context().value_bytes_max / 2;
         let (end, payload) = match self.call_within_limits().await {
-            Ok(JobOutput::Untyped) => return self.finished(SpanOutcome::Handled, String::new()),
-            Ok(JobOutput::Typed(Ok(result))) if result.len() <= bytes_max => {
-                (JobEnd::Succeeded, Ok(result))
-            }
-            Ok(JobOutput::Typed(Ok(result))) => {
+            Ok(Ok(result)) if result.len() <= bytes_max => (JobEnd::Succeeded, Ok(result)),
+            Ok(Ok(result)) => {
                 let why = format!("its result has {} bytes, of at most {bytes_max}", result.len());
                 (JobEnd::ResultLost, Err(why))
             }
-            Ok(JobOutput::Typed(Err(Unwritable(why)))) => {
+            Ok(Err(Unwritable(why))) => {
                 (JobEnd::ResultLost, Err(format!("its result cannot be encoded: {why}")))
             }
             Err(JobError { reason, next: NextTry::Never }) => (JobEnd::Refused, Err(reason)),
@@ -187,8 +180,11 @@ impl JobTry<'_> {
         }
     }
 
-    /// Repeats the answer until the entity has closed the job.
+    /// Repeats the answer until the entity has closed the job, unless it expects none.
     async fn answer(&self, body: &[u8]) -> Result<(), String> {
+        if !self.name.starts_with(typed_jobs::NAME_PREFIX) {
+            return Ok(());
+        }
         let executor = &self.worker.executor;
         let entity = jobs::sender(self.id).as_bytes();
         let database = usize::try_from(self.job.version).ok().and_then(Database::new);
@@ -241,8 +237,7 @@ impl JobTry<'_> {
     fn finished(&self, outcome: SpanOutcome, reason: String) -> Conclusion {
         let has_succeeded = outcome == SpanOutcome::Handled;
         self.count(if has_succeeded { TryEnd::Succeeded } else { TryEnd::Failed(None) });
-        let command = if self.is_typed() { typed_jobs::finish(self.key) } else { Command::Del };
-        Conclusion { outcome, reason, command }
+        Conclusion { outcome, reason, command: typed_jobs::finish(self.key) }
     }
 
     fn failed(&self, JobError { reason, next }: JobError) -> Conclusion {
@@ -261,11 +256,9 @@ impl JobTry<'_> {
         let lease = self.lease.get();
         let short = format!("{reason:.REASON_CHARS_MAX$}");
         let (outcome, command) = match next {
-            // Only the nodes that know typed jobs take an error.
-            Some(next) if self.is_typed() => {
+            Some(next) => {
                 (SpanOutcome::Failed, typed_jobs::postpone_after(&short, key, lease, next))
             }
-            Some(next) => (SpanOutcome::Failed, jobs::postpone(key, lease, next)),
             None => (SpanOutcome::DeadLetter, jobs::bury(key, lease, &short)),
         };
         Conclusion { outcome, reason, command }

@@ -5,9 +5,9 @@ use super::{
     singleton::{Candidacy, Singletons},
     supervisor::Supervisor,
 };
-use crate::api::{JoinError, Ring};
+use crate::api::{JoinError, Ring, user_code};
 use futures::future::{FutureExt, LocalBoxFuture};
-use simpledynamo_actors::entity::{message_types::declare_call, supervision::STACK_BYTES};
+use simpledynamo_actors::entity::message_types::declare_call;
 use simpledynamo_actors::{
     flow::ActorKey,
     messages::{QueueCapacity, RemoteActorStats, RemoteInbox, RemoteLink},
@@ -22,7 +22,6 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    thread,
 };
 use tokio::{sync::mpsc, task::spawn_local};
 
@@ -86,6 +85,10 @@ impl ActorRegistry {
         }
     }
 
+    pub(crate) fn extend(&mut self, other: ActorRegistry) {
+        self.actors.extend(other.actors);
+    }
+
     pub(crate) fn names(&self) -> Vec<String> {
         self.actors.iter().map(|actor| actor.name.clone()).collect()
     }
@@ -141,11 +144,7 @@ impl ActorRegistry {
             let ring = Ring { origin: Some(SpanOrigin::new(&key, SpanId::NONE)), ..ring.clone() };
             if has_threads {
                 let main = move || actix::System::new().block_on(run(supervisor, ring, me));
-                let thread =
-                    thread::Builder::new().name(format!("actor {name}")).stack_size(STACK_BYTES);
-                thread.spawn(log::inherit(main)).map_err(|error| {
-                    JoinError(format!("cannot start the thread of the actor {name}: {error}"))
-                })?;
+                user_code::spawn(&format!("actor {name}"), main)?;
             } else {
                 spawn_local(run(supervisor, ring, me));
             }

@@ -6,6 +6,7 @@ use super::{
     handler::Responder,
     singleton::{Candidacy, Term},
 };
+use crate::api::user_code;
 use actix::{ActorContext, ActorFuture, AsyncContext, Context, dev::ContextFut};
 use futures::FutureExt;
 use simpledynamo_actors::{
@@ -18,7 +19,6 @@ use simpledynamo_protocol::{message::RemoteErrorKind, singleton::SingletonCause}
 use std::{
     cell::RefCell,
     future::poll_fn,
-    panic::{AssertUnwindSafe, catch_unwind},
     pin::Pin,
     rc::Rc,
     sync::{
@@ -175,10 +175,7 @@ impl Supervisor {
         if self.hides_panics {
             return catch_panic(code);
         }
-        catch_unwind(AssertUnwindSafe(code)).map_err(|panic| {
-            let text = panic.downcast_ref::<String>().map(String::as_str);
-            format!("panicked: {}", text.or(panic.downcast_ref().copied()).unwrap_or("no message"))
-        })
+        user_code::catch(code).map_err(|text| format!("panicked: {text}"))
     }
 }
 

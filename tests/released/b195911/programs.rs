@@ -85,8 +85,8 @@ async fn messages_timers_jobs_and_watches() -> Result<(), Box<dyn Error>> {
     let node = format!("[[node]]\nid = 1\nclient = {client}\npeer = {peer}\nhttp = {http}\n");
     fs::write(dir.path().join("cluster.toml"), format!("replicas = 1\n{LONG_DEADLINE}{node}"))?;
     let (outbox, mut mails) = mpsc::unbounded_channel();
-    let send = move |to: String, _id: String| std::future::ready(outbox.send(to));
-    let node = open(dir.path())?.jobs("mail", send).join(1)?;
+    let send = move |to: String, _| std::future::ready(outbox.send(to));
+    let node = open(dir.path())?.job("mail", send).join(1)?;
     let client = open(dir.path())?.visit()?;
 
     let program = async {

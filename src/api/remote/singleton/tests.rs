@@ -1,7 +1,7 @@
 //! Singletons in simulated clusters: failover, and the fencing of deposed instances.
 
 use crate::{
-    Cx, Failed, Handle, Ring, Topic, entity,
+    Components, Cx, Failed, Handle, Ring, Topic, entity,
     harness::{Failure, Faults, Rng, Scenario, Simulation, Version, events::on, ms, sleep},
     remote::RemoteErrorKind,
     remote_actor,
@@ -103,12 +103,14 @@ async fn write(Instance { ring, token, .. }: Instance, observed: Shared) {
 
 fn simulation(observed: &Shared, is_fenced: bool) -> Simulation {
     let observed = observed.clone();
-    Simulation::new().with::<Tokens>().singleton(NAME, move |ring, node, token| {
-        let ring = if is_fenced { ring } else { ring.unfenced() };
-        let instance = Instance { ring, node, token };
-        observed.lock().started.insert(token, instance.clone());
-        Writer(instance, observed.clone())
-    })
+    let components =
+        Components::new().with::<Tokens>().singleton(NAME, move |ring, node, token| {
+            let ring = if is_fenced { ring } else { ring.unfenced() };
+            let instance = Instance { ring, node, token };
+            observed.lock().started.insert(token, instance.clone());
+            Writer(instance, observed.clone())
+        });
+    Simulation::new().register(components)
 }
 
 /// Replaces one instance even without a fault, and ends only if the singleton answers again.
