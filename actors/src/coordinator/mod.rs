@@ -22,7 +22,7 @@ use crate::{
 use actix::{Actor, ActorContext, Addr, AsyncContext, Context, Handler};
 use simpledynamo_protocol::{
     effect::{Effect, Effects, Note},
-    message::{self, Holding, MessageKind},
+    message,
     pages::PageAccess,
     record::Key,
     register::proposer::Proposer,
@@ -204,8 +204,10 @@ impl Coordinator {
             match effect {
                 Effect::Send { to, message } => {
                     let origin = self.requests.origin(cause, &message);
-                    let is_answer = matches!(message, message::Message::Answer(_))
-                        || message.tag() == Holding::TAG;
+                    let is_answer = matches!(
+                        message,
+                        message::Message::Answer(_) | message::Message::Holding(_)
+                    );
                     if to != from {
                         if is_answer {
                             bridge.send(to, &message, origin);

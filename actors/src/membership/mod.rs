@@ -415,10 +415,8 @@ impl Handler<FromNode> for Membership {
             message::Message::Condition(condition) => self.receive_status(from, condition),
             message::Message::AskIncarnations(request) => self.send_incarnations(from, &request),
             message::Message::KnownIncarnations(known) => self.inherit_incarnations(from, known),
-            other => match other.extension() {
-                Some(backlog) => self.backlogs.report(backlog),
-                None => log::debug!("from {from}: not for membership: {other}"),
-            },
+            message::Message::Backlog(backlog) => self.backlogs.report(backlog),
+            other => log::debug!("from {from}: not for membership: {other}"),
         }
     }
 }

@@ -20,7 +20,6 @@ use crate::{
     replica::ReplicaHandle,
     storage::{Identity, fatal::Fatal},
 };
-use simpledynamo_protocol::message::{MessageKind, RemoteCall, RemoteReply};
 use simpledynamo_protocol::{
     message::{Actor, Envelope, Message, News, Topic},
     node::{founding::FoundingClaim, incarnation::PeerRecollection},
@@ -120,11 +119,10 @@ impl Inbound for Dispatcher {
                     addresses.detector.do_send(Probed { node: from, probe, cause });
                 }
                 Message::Alive(alive) => addresses.detector.do_send(ProbeAnswered(from, alive.rpc)),
-                message => {
-                    if let Some(report) = message.extension() {
-                        addresses.detector.do_send(QueueReported(from, report));
-                    }
+                Message::QueueDelay(report) => {
+                    addresses.detector.do_send(QueueReported(from, report))
                 }
+                _ => {}
             },
             Actor::Sync => addresses.anti_entropy.do_send(FromNode { from, message, cause, epoch }),
             Actor::Scan => addresses.scan.do_send(FromNode { from, message, cause, epoch }),
@@ -147,14 +145,16 @@ impl Inbound for Dispatcher {
                     self.recorder.keep(keep.op, &keep.key, since);
                 }
             }
-            Actor::Client if matches!(message.tag(), RemoteCall::TAG | RemoteReply::TAG) => {
-                self.remote.receive(from, message, cause);
-            }
-            // The sender repeats its request if the channel is full.
-            Actor::Client if message.is_for_outbox() => {
-                drop(self.outbox.try_send(FromNode { from, message, cause, epoch }));
-            }
-            Actor::Client => self.for_clients(from, message),
+            Actor::Client => match message {
+                Message::RemoteCall(_) | Message::RemoteReply(_) => {
+                    self.remote.receive(from, message, cause);
+                }
+                // The sender repeats its request if the channel is full.
+                _ if message.outbox_key().is_some() => {
+                    drop(self.outbox.try_send(FromNode { from, message, cause, epoch }));
+                }
+                _ => self.for_clients(from, message),
+            },
         }
     }
 

@@ -166,7 +166,7 @@ impl RemoteService {
 
     fn send(self: &Rc<Self>, now: Time, outgoing: OutgoingCall, receivers: CallReceivers) {
         let OutgoingCall { target, body, timeout, origin, mut permit } = outgoing;
-        let call = RemoteCall { rpc: None, target, body };
+        let call = RemoteCall { rpc: None, target, body, context: None };
         let deadline = now + timeout;
         match receivers {
             CallReceivers::One(node, reply) => {
@@ -210,7 +210,8 @@ impl RemoteService {
         let sent = if self.is_congested(to) {
             Err(RemoteErrorKind::QueueFull)
         } else {
-            self.transmit(to, context.encode(&RemoteCall { rpc, ..call }), Cause::NONE)
+            let call = RemoteCall { rpc, context: Some(context.clone()), ..call };
+            self.transmit(to, call.into(), Cause::NONE)
         };
         match (sent, rpc) {
             (Ok(()), _) => {}
@@ -284,13 +285,16 @@ impl RemoteService {
     /// The dispatcher calls this directly, so a peer's calls wait only in bounded inboxes.
     #[inline(never)]
     pub(crate) fn receive(self: &Rc<Self>, from: NodeId, message: Message, cause: Cause) {
-        if let Some(reply) = message.extension() {
-            self.finish(from, reply);
-        } else if let Some((call, context)) = CallContext::decode(&message)
-            && let Err(error) = self.enqueue(from, &call, &context, cause)
-        {
-            finish_span(self.receiver_span(&call, &context), Some(&error));
-            self.reply(from, call, cause, Err(error));
+        match message {
+            Message::RemoteReply(reply) => self.finish(from, reply),
+            Message::RemoteCall(mut call) => {
+                let context = call.context.take().unwrap_or_default();
+                if let Err(error) = self.enqueue(from, &call, &context, cause) {
+                    finish_span(self.receiver_span(&call, &context), Some(&error));
+                    self.reply(from, call, cause, Err(error));
+                }
+            }
+            _ => {}
         }
     }
 

@@ -43,10 +43,7 @@ use simpledynamo_protocol::{
     ring::{NodeId, Ring},
     time::Time,
 };
-use simpledynamo_protocol::{
-    command::Reply,
-    message::{AskDigests, AskGrid, AskRows, MessageKind, Suspected},
-};
+use simpledynamo_protocol::{command::Reply, message::AskGrid};
 use std::{
     collections::BTreeSet,
     sync::{Arc, atomic::Ordering},
@@ -186,15 +183,13 @@ impl AntiEntropy {
 
     fn send(&self, to: NodeId, message: message::Message) {
         let epoch = match &message {
-            message::Message::AskDigests(request) => self.ring.range(request.range).since,
+            message::Message::AskDigests(request) | message::Message::AskGrid(AskGrid(request)) => {
+                self.ring.range(request.range).since
+            }
             message::Message::AskList(request) => self.ring.range(request.range).since,
             message::Message::Collect(request) => self.ring.locate(&request.key).since,
-            other => match (other.extension(), other.extension()) {
-                (Some(AskRows { range, .. }), _) | (_, Some(AskGrid(AskDigests { range, .. }))) => {
-                    self.ring.range(range).since
-                }
-                _ => 0,
-            },
+            message::Message::AskRows(request) => self.ring.range(request.range).since,
+            _ => 0,
         };
         if to == self.deps.node.me {
             self.deps.replica.do_send(FromNode { from: to, message, cause: Cause::NONE, epoch });
@@ -556,7 +551,7 @@ impl Handler<FromNode> for AntiEntropy {
         let now = self.deps.node.clock.now();
         match message {
             message::Message::Missed(_) => self.add_gap(Gap::DroppedMessages),
-            message if message.tag() == Suspected::TAG => self.was_suspected(),
+            message::Message::Suspected(_) => self.was_suspected(),
             message::Message::Listed(listed) if listed.rpc.caller == callers::SWEEP => {
                 let mut steps = Vec::new();
                 self.sweep.message(

@@ -494,16 +494,16 @@ impl Writer {
             {
                 return Ok(());
             }
-            // The second variant carries `AskRows`, `AskGrid` and `AskLists`.
             Work::Message {
                 from,
-                message: message @ (Message::AskCounts(_) | Message::ClientsAnswer(_)),
+                message:
+                    message @ (Message::AskCounts(_) | Message::AskRows(_) | Message::AskGrid(_)),
                 ..
             } => {
-                let Some(AskLists { requests }) = message.extension() else {
-                    self.batch.reads.push(PendingAnswer { to: from, message, origin, epoch });
-                    return Ok(());
-                };
+                self.batch.reads.push(PendingAnswer { to: from, message, origin, epoch });
+                return Ok(());
+            }
+            Work::Message { from, message: Message::AskLists(AskLists { requests }), .. } => {
                 // Each request takes the path of a single one, so a tail confirms its epoch first.
                 for (request, epoch) in requests {
                     self.scan_batches.note_reader(from, request.rpc);
@@ -762,20 +762,21 @@ impl Writer {
                 }
             }
             Message::Fetch(request) => listing::fetch(&self.store, &request).map(Some),
+            Message::AskRows(AskRows { rpc, range, keys }) => {
+                let votes = self.admits_listing(from, (range, rpc), epoch)
+                    && self.protocol.votes(range, rpc);
+                let is_open = keys.iter().any(|key| self.shared.open_pages.contain(key));
+                let absent_floor = if is_open { 0 } else { self.protocol.absent_floor() };
+                let rows = listing::rows(&self.store, keys)?;
+                Ok(Some(Listed { rpc, rows, next: None, votes, absent_floor }.into()))
+            }
+            Message::AskGrid(AskGrid(request)) => {
+                let digests = self.digests_of(from, &request, epoch);
+                Ok(digests.map(|it| {
+                    message::Digests { buckets: self.digests.grid(it.range), ..it }.into()
+                }))
+            }
             other => {
-                if let Some(AskRows { rpc, range, keys }) = other.extension() {
-                    let votes = self.admits_listing(from, (range, rpc), epoch)
-                        && self.protocol.votes(range, rpc);
-                    let is_open = keys.iter().any(|key| self.shared.open_pages.contain(key));
-                    let absent_floor = if is_open { 0 } else { self.protocol.absent_floor() };
-                    let rows = listing::rows(&self.store, keys)?;
-                    return Ok(Some(Listed { rpc, rows, next: None, votes, absent_floor }.into()));
-                } else if let Some(AskGrid(request)) = other.extension() {
-                    let digests = self.digests_of(from, &request, epoch);
-                    return Ok(digests.map(|it| {
-                        message::Digests { buckets: self.digests.grid(it.range), ..it }.into()
-                    }));
-                }
                 log::debug!("not for a replica: {other}");
                 Ok(None)
             }

@@ -490,7 +490,7 @@ impl Router {
             self.replica_answered(delivery.from, delivery.message, delivery.cause);
         } else if let message::Message::Answer(_) = delivery.message {
             self.answered(delivery.from, delivery.message, delivery.cause);
-        } else if let Some(holding) = delivery.message.extension() {
+        } else if let message::Message::Holding(holding) = delivery.message {
             self.deps.recorder.record_receipt(delivery.from, &delivery.message, delivery.cause);
             if !is_broken(Rule::HeldRequestsStay) {
                 self.routing.held(self.now.mono, delivery.from, holding);

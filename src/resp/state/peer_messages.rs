@@ -58,16 +58,14 @@ impl Shared {
     }
 
     fn receive(&self, Envelope { from, message, .. }: Envelope) {
-        if let Some(referral) = message.extension() {
-            if let Referral::Primaries(host, read) = &referral {
-                self.topology.mark_stale(&self.clients, *host, read);
-            }
-            return self.topology.note_referral(referral);
-        }
-        if let Some(report) = message.extension() {
-            return self.topology.note_returns(from, report);
-        }
         match message {
+            Message::Referral(referral) => {
+                if let Referral::Primaries(host, read) = &referral {
+                    self.topology.mark_stale(&self.clients, *host, read);
+                }
+                self.topology.note_referral(referral);
+            }
+            Message::Returns(report) => self.topology.note_returns(from, report),
             Message::News(news) => self.receive_news(news),
             Message::AskClients(AskClients { id, query }) => {
                 self.queries.peers.borrow_mut().asked(from, id);

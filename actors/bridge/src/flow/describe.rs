@@ -3,7 +3,7 @@
 use super::packed::Draft;
 use simpledynamo_protocol::{
     command::{Reply, TxnReply},
-    message::{Message, Outcome},
+    message::{Message, Outcome, RemoteErrorKind},
     ring::NodeId,
 };
 
@@ -125,12 +125,14 @@ impl Draft<'_> {
             }
             Message::AskPages(m) => self.key(&m.key),
             Message::PinPages(m) => self.key(&m.key),
+            Message::RemoteCall(m) => self.key(&m.target),
+            Message::RemoteReply(m) => {
+                self.key(&m.target);
+                self.reason(m.result.as_ref().err().map_or("", RemoteErrorKind::summary));
+            }
             _ => {
-                if let Some((target, error)) = message.remote_summary() {
-                    self.key(&target);
-                    self.reason(error.map_or("", |error| error.summary()));
-                } else if let Some(key) = message.outbox_key() {
-                    self.key(&key);
+                if let Some(key) = message.outbox_key() {
+                    self.key(key);
                 }
             }
         }

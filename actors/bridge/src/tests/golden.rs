@@ -168,7 +168,7 @@ fn ring_examples(rpc: RpcId) -> Vec<Message> {
             )],
         }
         .into(),
-        RemoteCall { rpc: Some(RpcId::default()), target: "a/M".into(), body: "b".into() }.into(),
+        remote_call(None),
         RemoteReply {
             rpc: RpcId::default(),
             target: "a/M".into(),
@@ -463,6 +463,20 @@ proptest::proptest! {
         let decoded = Decoder::new(1024).decode(&mut frame);
         proptest::prop_assert_eq!(decoded, Ok(Some(Decoded::Traced(Missed {}.into(), trace))));
     }
+}
+
+fn remote_call(context: Option<CallContext>) -> Message {
+    let rpc = Some(RpcId::default());
+    RemoteCall { rpc, target: "a/M".into(), body: "b".into(), context }.into()
+}
+
+#[test]
+fn the_context_of_a_remote_call_follows_its_body_within_the_length_prefix() {
+    let call = remote_call(Some(CallContext { span: 300, parent: 2, sender: Some("s".into()) }));
+    let mut body = Vec::new();
+    call.put_body(&mut body);
+    assert_eq!(hex(&body), "100100000003612f4d0162ac0202010173");
+    assert_eq!(Message::from_body(call.tag(), &body), Some(call));
 }
 
 fn hex(bytes: &[u8]) -> String {

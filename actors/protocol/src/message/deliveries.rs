@@ -1,10 +1,6 @@
 //! Messages that forward the delivery of an entity's outbox to a replica of its receiver.
 
-use super::{
-    Message, MessageKind, RpcId,
-    delegations::{Delegate, Delegated},
-    extension,
-};
+use super::{Message, RpcId};
 use crate::record::Key;
 use serde::{Deserialize, Serialize};
 
@@ -51,18 +47,15 @@ impl DeliveryProgress {
 }
 
 impl Message {
-    /// Whether the message is a [`Deliver`], a [`Delegate`] or a response to one.
-    #[doc(hidden)]
+    /// The entity of a forwarded delivery or a delegated command, or of the response to one.
     #[must_use]
-    pub fn is_for_outbox(&self) -> bool {
-        matches!(self.tag(), Deliver::TAG | Delivered::TAG | Delegate::TAG | Delegated::TAG)
-    }
-
-    /// The entity of a message [for the outbox](Message::is_for_outbox), which is its first field.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn outbox_key(&self) -> Option<Key> {
-        let payload = self.is_for_outbox().then(|| extension::payload(self))?;
-        postcard::take_from_bytes(payload).ok().map(|(key, _)| key)
+    pub fn outbox_key(&self) -> Option<&Key> {
+        match self {
+            Message::Deliver(m) => Some(&m.sender),
+            Message::Delivered(m) => Some(&m.sender),
+            Message::Delegate(m) => Some(&m.key),
+            Message::Delegated(m) => Some(&m.key),
+            _ => None,
+        }
     }
 }

@@ -55,9 +55,7 @@ impl fmt::Display for Message {
             Message::Condition(m) => write!(f, " {m}"),
             Message::News(m) => write!(f, " {:?} {}", m.topic, m.name),
             Message::AskClients(m) => write!(f, " id={}", m.id.n),
-            Message::ClientsAnswer(m) if m.id.incarnation != super::extension::INCARNATION => {
-                write!(f, " id={}", m.id.n)
-            }
+            Message::ClientsAnswer(m) => write!(f, " id={}", m.id.n),
             Message::Changes(m) => write!(f, " #{} keys={}", m.position.sequence, m.changes.len()),
             Message::AskLease(m) => write!(f, " id={} keys={}", m.rpc.n, m.keys.len()),
             Message::LeaseState(m) => write!(f, " id={} granted={}", m.rpc.n, m.granted),

@@ -17,7 +17,6 @@ pub mod deliveries;
 mod display;
 #[doc(hidden)]
 pub mod encoding;
-mod extension;
 pub mod format;
 mod leases;
 mod pages;

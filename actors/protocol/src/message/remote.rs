@@ -1,8 +1,8 @@
 //! Messages for remote actors, the actix actors that a program has registered at a node.
 
-use super::{Message, MessageKind, RpcId, extension};
+use super::RpcId;
 use crate::record::{Key, Value};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 
 /// A message to a remote actor. It is never repeated.
@@ -14,11 +14,27 @@ pub struct RemoteCall {
     pub target: Key,
     /// The message, in MessagePack.
     pub body: Value,
+    /// Encoded without a marker: the call ends after its body if it has none.
+    #[serde(serialize_with = "put_trailing", deserialize_with = "take_trailing")]
+    pub context: Option<CallContext>,
 }
 
-/// The trace context of a [`RemoteCall`]. It follows the call's fields, where older nodes ignore it.
+#[allow(clippy::ref_option, reason = "serde passes a reference to the field")]
+fn put_trailing<S: Serializer>(context: &Option<CallContext>, to: S) -> Result<S::Ok, S::Error> {
+    match context {
+        Some(context) => context.serialize(to),
+        None => to.serialize_unit(),
+    }
+}
+
+#[allow(clippy::unnecessary_wraps, reason = "serde requires the signature")]
+fn take_trailing<'de, D: Deserializer<'de>>(from: D) -> Result<Option<CallContext>, D::Error> {
+    Ok(CallContext::deserialize(from).ok())
+}
+
+/// The trace context of a [`RemoteCall`].
 #[doc(hidden)]
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct CallContext {
     /// The span id, or 0 for an untraced call.
     pub span: u64,
@@ -26,22 +42,6 @@ pub struct CallContext {
     pub parent: u64,
     /// The key of the sending actor or job.
     pub sender: Option<Key>,
-}
-
-impl CallContext {
-    /// Encodes a call with this context.
-    #[must_use]
-    pub fn encode(&self, call: &RemoteCall) -> Message {
-        extension::encode_as(RemoteCall::TAG, &(call, self))
-    }
-
-    /// Decodes a call. One from an older node has the default context.
-    #[must_use]
-    pub fn decode(message: &Message) -> Option<(RemoteCall, CallContext)> {
-        let payload = (message.tag() == RemoteCall::TAG).then(|| extension::payload(message))?;
-        let (call, rest) = postcard::take_from_bytes(payload).ok()?;
-        Some((call, postcard::from_bytes(rest).unwrap_or_default()))
-    }
 }
 
 /// The response to a [`RemoteCall`].
@@ -53,27 +53,6 @@ pub struct RemoteReply {
     pub target: Key,
     /// The handler's result, in MessagePack.
     pub result: Result<Value, RemoteErrorKind>,
-}
-
-impl Message {
-    /// The target of a [`RemoteCall`] or a [`RemoteReply`], and the reply's error. Copies no body.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn remote_summary(&self) -> Option<(Key, Option<RemoteErrorKind>)> {
-        if self.tag() == RemoteCall::TAG {
-            let (_, target): (Option<RpcId>, Key) = self.leading_fields()?;
-            Some((target, None))
-        } else if self.tag() == RemoteReply::TAG {
-            let (_, target, result): (RpcId, Key, Result<(), _>) = self.leading_fields()?;
-            Some((target, result.err()))
-        } else {
-            None
-        }
-    }
-
-    fn leading_fields<T: DeserializeOwned>(&self) -> Option<T> {
-        postcard::take_from_bytes(extension::payload(self)).ok().map(|(fields, _)| fields)
-    }
 }
 
 /// The reason why a message to a remote actor has no reply.
@@ -135,34 +114,6 @@ impl fmt::Display for RemoteErrorKind {
         match self {
             Self::InvalidMessage(why) | Self::ReplyFailed(why) => write!(f, ": {why}"),
             _ => Ok(()),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn nodes_with_and_without_the_context_read_each_others_calls() {
-        let call = RemoteCall { rpc: None, target: "a/M".into(), body: "body".into() };
-        let context = CallContext { span: u64::MAX, parent: 2, sender: Some("b".into()) };
-        let traced = context.encode(&call);
-        assert_eq!(traced.extension::<RemoteCall>(), Some(call.clone()));
-        assert_eq!(CallContext::decode(&traced), Some((call.clone(), context)));
-        let untraced = Message::from(call.clone());
-        assert_eq!(CallContext::decode(&untraced), Some((call, CallContext::default())));
-    }
-
-    #[test]
-    fn a_summary_has_the_target_and_the_error() {
-        let target = Key::from("a/M");
-        let rpc = RpcId::default();
-        let call = RemoteCall { rpc: Some(rpc), target: target.clone(), body: "body".into() };
-        assert_eq!(Message::from(call).remote_summary(), Some((target.clone(), None)));
-        for result in [Ok("body".into()), Err(RemoteErrorKind::QueueFull)] {
-            let reply = RemoteReply { rpc, target: target.clone(), result: result.clone() };
-            assert_eq!(Message::from(reply).remote_summary(), Some((target.clone(), result.err())));
         }
     }
 }

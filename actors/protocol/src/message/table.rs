@@ -8,7 +8,6 @@ use super::{
     clients::*,
     delegations::{Delegate, Delegated},
     deliveries::{Deliver, Delivered},
-    extension,
     leases::*,
     pages::*,
     peers::*,
@@ -26,9 +25,10 @@ use crate::{
         status::{AskCondition, Condition},
     },
     names,
-    record::{Key, Record, Value},
+    record::{Key, Record},
 };
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
+use std::ops::RangeInclusive;
 
 names! {
     /// The protocol step under which metrics count a message.
@@ -68,22 +68,35 @@ macro_rules! endpoint {
     };
 }
 
-/// The pattern of the extension with this tag.
-macro_rules! extension {
-    ($tag:literal) => {
-        Message::ClientsAnswer(ClientsAnswer {
-            id: QueryId { incarnation: extension::INCARNATION, n: $tag },
-            ..
-        })
-    };
+/// The tags whose body is preceded by its length. A decoder ignores bytes after its last field.
+const LENGTH_PREFIXED: RangeInclusive<u16> = 80..=95;
+
+fn serialize<K: MessageKind + Serialize, S: Serializer>(
+    body: &K,
+    to: S,
+) -> Result<S::Ok, S::Error> {
+    if LENGTH_PREFIXED.contains(&K::TAG) {
+        let bytes = postcard::serialize_with_flavor(body, Vec::with_capacity(128));
+        to.serialize_bytes(&bytes.map_err(ser::Error::custom)?)
+    } else {
+        body.serialize(to)
+    }
+}
+
+fn deserialize<'de, K, D>(from: D) -> Result<K, D::Error>
+where
+    K: MessageKind + Deserialize<'de>,
+    D: Deserializer<'de>,
+{
+    if LENGTH_PREFIXED.contains(&K::TAG) {
+        postcard::from_bytes(Deserialize::deserialize(from)?).map_err(de::Error::custom)
+    } else {
+        K::deserialize(from)
+    }
 }
 
 macro_rules! messages {
-    (
-        $($tag:literal $name:ident: $from:ident -> $to:ident, $class:ident, $order:ident;)+
-        extensions:
-        $($x_tag:literal $x_name:ident: $x_from:ident -> $x_to:ident, $x_order:ident;)+
-    ) => {
+    ($($tag:literal $name:ident: $from:ident -> $to:ident, $class:ident, $order:ident;)+) => {
         /// Any message between nodes.
         #[derive(Clone, Debug, PartialEq, Eq, Hash)]
         pub enum Message {
@@ -95,17 +108,13 @@ macro_rules! messages {
 
         impl Message {
             /// All tags with their message names, in ascending order.
-            pub const TAGS: &'static [(u16, &'static str)] =
-                &[$(($tag, stringify!($name)),)+ $(($x_tag, stringify!($x_name)),)+];
+            pub const TAGS: &'static [(u16, &'static str)] = &[$(($tag, stringify!($name)),)+];
 
             /// The tag of the message struct with this [path](std::any::type_name).
             #[doc(hidden)]
             #[must_use]
             pub fn tag_of_type(path: &str) -> Option<u16> {
-                let types = [
-                    $(($tag, std::any::type_name::<$name>()),)+
-                    $(($x_tag, std::any::type_name::<$x_name>()),)+
-                ];
+                let types = [$(($tag, std::any::type_name::<$name>()),)+];
                 types.into_iter().find(|(_, known)| *known == path).map(|(tag, _)| tag)
             }
 
@@ -113,7 +122,6 @@ macro_rules! messages {
             #[must_use]
             pub fn tag(&self) -> u16 {
                 match self {
-                    $(extension!($x_tag) => $x_tag,)+
                     $(Message::$name(_) => $tag,)+
                 }
             }
@@ -123,7 +131,6 @@ macro_rules! messages {
             #[inline]
             pub fn name(&self) -> &'static str {
                 match self {
-                    $(extension!($x_tag) => stringify!($x_name),)+
                     $(Message::$name(_) => stringify!($name),)+
                 }
             }
@@ -141,7 +148,6 @@ macro_rules! messages {
             #[inline]
             pub fn sender(&self) -> Actor {
                 match self {
-                    $(extension!($x_tag) => Actor::$x_from,)+
                     $(Message::$name(_) => endpoint!(self $from),)+
                 }
             }
@@ -151,7 +157,6 @@ macro_rules! messages {
             #[inline]
             pub fn receiver(&self) -> Actor {
                 match self {
-                    $(extension!($x_tag) => Actor::$x_to,)+
                     $(Message::$name(_) => endpoint!(self $to),)+
                 }
             }
@@ -169,7 +174,6 @@ macro_rules! messages {
             #[must_use]
             pub fn tolerates_reordering(&self) -> bool {
                 match self {
-                    $(extension!($x_tag) => $x_order,)+
                     $(Message::$name(_) => $order,)+
                 }
             }
@@ -180,8 +184,7 @@ macro_rules! messages {
             /// Returns the serializer's error.
             pub fn serialize_body<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
                 match self {
-                    $(extension!($x_tag))|+ => serializer.serialize_bytes(extension::payload(self)),
-                    $(Message::$name(body) => body.serialize(serializer),)+
+                    $(Message::$name(body) => serialize(body, serializer),)+
                 }
             }
 
@@ -194,19 +197,8 @@ macro_rules! messages {
                 deserializer: D,
             ) -> Result<Option<Message>, D::Error> {
                 match tag {
-                    $($tag => $name::deserialize(deserializer).map(|body| Some(body.into())),)+
-                    $($x_tag => Ok(Some(extension::wrap(tag, Value::deserialize(deserializer)?))),)+
+                    $($tag => deserialize(deserializer).map(|body| Some(Message::$name(body))),)+
                     _ => Ok(None),
-                }
-            }
-
-            /// The struct of an [extension](Message::extension), for a downcast.
-            #[doc(hidden)]
-            #[must_use]
-            pub fn extension_body(&self) -> Option<Box<dyn std::any::Any>> {
-                match self.tag() {
-                    $($x_tag => Some(Box::new(self.extension::<$x_name>()?)),)+
-                    _ => None,
                 }
             }
         }
@@ -218,16 +210,6 @@ macro_rules! messages {
         impl From<$name> for Message {
             fn from(body: $name) -> Message {
                 Message::$name(body)
-            }
-        })+
-
-        $(impl MessageKind for $x_name {
-            const TAG: u16 = $x_tag;
-        }
-
-        impl From<$x_name> for Message {
-            fn from(body: $x_name) -> Message {
-                extension::encode(&body)
             }
         })+
     };
@@ -310,36 +292,37 @@ messages! {
     // Inherited records of incarnations.
     76 AskIncarnations:   Membership -> Membership, Other, ANY_ORDER;
     77 KnownIncarnations: Membership -> Membership, Other, ANY_ORDER;
-
-    extensions:
     // Remote actors.
-    80 RemoteCall:  Client -> Client, IN_ORDER;
-    81 RemoteReply: Client -> Client, ANY_ORDER;
+    80 RemoteCall:   Client      -> Client,      Other,   IN_ORDER;
+    81 RemoteReply:  Client      -> Client,      Other,   ANY_ORDER;
     // Tombstone collection and anti-entropy in large stores.
-    82 AskRows: Sync -> Replica, IN_ORDER;
-    83 AskGrid: Sync -> Replica, IN_ORDER;
+    82 AskRows:      Sync        -> Replica,     Other,   IN_ORDER;
+    83 AskGrid:      Sync        -> Replica,     Other,   IN_ORDER;
     // Sentinel and cluster clients.
-    84 Referral: Client -> Client, IN_ORDER;
+    84 Referral:     Client      -> Client,      Other,   IN_ORDER;
     // Scans of many ranges.
-    85 AskLists:   Scan    -> Replica, IN_ORDER;
-    86 RangeLists: Replica -> Scan,    IN_ORDER;
+    85 AskLists:     Scan        -> Replica,     Other,   IN_ORDER;
+    86 RangeLists:   Replica     -> Scan,        Other,   IN_ORDER;
     // Write throttling.
-    87 Backlog: Membership -> Membership, ANY_ORDER;
+    87 Backlog:      Membership  -> Membership,  Other,   ANY_ORDER;
     // Requests that wait at a busy key.
-    88 Holding: Coordinator -> Router, ANY_ORDER;
+    88 Holding:      Coordinator -> Router,      Other,   ANY_ORDER;
     // Forwarded deliveries.
-    89 Deliver:   Client -> Client, ANY_ORDER;
-    90 Delivered: Client -> Client, ANY_ORDER;
+    89 Deliver:      Client      -> Client,      Other,   ANY_ORDER;
+    90 Delivered:    Client      -> Client,      Other,   ANY_ORDER;
     // Commands for another node's program.
-    91 Delegate:  Client -> Client, ANY_ORDER;
-    92 Delegated: Client -> Client, ANY_ORDER;
+    91 Delegate:     Client      -> Client,      Other,   ANY_ORDER;
+    92 Delegated:    Client      -> Client,      Other,   ANY_ORDER;
     // The masters of Sentinel clients.
-    93 Returns: Client -> Client, IN_ORDER;
+    93 Returns:      Client      -> Client,      Other,   IN_ORDER;
     // Suspicions without dropped messages.
-    94 Suspected: Detector -> Sync, IN_ORDER;
+    94 Suspected:    Detector    -> Sync,        Other,   IN_ORDER;
     // Saturated links of chains.
-    95 QueueDelay: Detector -> Detector, IN_ORDER;
+    95 QueueDelay:   Detector    -> Detector,    Other,   IN_ORDER;
 }
+
+// Every message is moved several times, so a larger one must box its large fields.
+const _: () = assert!(size_of::<Message>() <= size_of::<Forward>() + size_of::<u64>());
 
 impl Message {
     /// The [caller id](callers), if the message is a request for stored data or a response to one.

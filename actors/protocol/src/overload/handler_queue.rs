@@ -135,7 +135,7 @@ impl<T> HandlerQueue<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{message::Holding, overload::hold::HOLD_MAX, record::dedup::OpId};
+    use crate::{overload::hold::HOLD_MAX, record::dedup::OpId};
 
     const TICK: Duration = Duration::from_millis(5);
 
@@ -182,7 +182,7 @@ mod tests {
             now = now + TICK;
             for (_, notice) in queue.notices(now) {
                 assert!(now.since(reported) <= Duration::from_millis(250));
-                assert_eq!(notice.extension::<Holding>().is_none(), queue.is_empty());
+                assert_eq!(matches!(notice, Message::Holding(_)), !queue.is_empty());
                 reported = now;
             }
         }

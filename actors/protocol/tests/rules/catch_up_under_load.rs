@@ -108,20 +108,20 @@ fn buckets_that_differ_for_a_second_are_not_listed() {
             continue;
         };
         let Step::Send { to, message } = step else { continue };
-        let (request, buckets) = match (message.extension(), message) {
-            (Some(AskGrid(request)), _) => {
+        let (request, buckets) = match message {
+            Message::AskGrid(AskGrid(request)) => {
                 let buckets = grid_buckets(&ring, request.range);
                 (request, buckets)
             }
-            (_, Message::AskDigests(request)) => (request, BUCKETS),
-            (_, Message::AskList(request)) => {
+            Message::AskDigests(request) => (request, BUCKETS),
+            Message::AskList(request) => {
                 listed.insert((request.from, request.to));
                 let (rpc, rows) = (request.rpc, Vec::new());
                 let empty = Listed { rpc, rows, next: None, votes: true, absent_floor: 0 };
                 catch_up.message(now, to, empty.into(), &mut steps);
                 continue;
             }
-            (_, other) => panic!("unexpected message: {other}"),
+            other => panic!("unexpected message: {other}"),
         };
         // Each second, tombstones are collected in another third of the buckets.
         let differs = |bucket| bucket == 77 || bucket as u64 % 3 == now.0 / 1_000_000 % 3;

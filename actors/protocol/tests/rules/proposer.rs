@@ -10,8 +10,8 @@ use simpledynamo_protocol::{
     command::{Command, Condition, Expiry, Reply, TypedCommand},
     effect::{Effect, Effects},
     message::{
-        Accept, Accepted, Differs, Holding, Message, NoVote, Outcome, Prepare, Promise, Reason,
-        Refused, Request, Round, RpcId, State, StoredRecord,
+        Accept, Accepted, Differs, Message, NoVote, Outcome, Prepare, Promise, Reason, Refused,
+        Request, Round, RpcId, State, StoredRecord,
     },
     overload::hold::HOLD_MAX,
     overload::{proximity::Distances, round_trip::RoundTrips},
@@ -651,7 +651,7 @@ impl Fixture {
     }
 
     fn reports(&self) -> usize {
-        let is_report = |it: &&(NodeId, Message)| it.1.extension::<Holding>().is_some();
+        let is_report = |it: &&(NodeId, Message)| matches!(it.1, Message::Holding(_));
         self.sent.iter().filter(is_report).inspect(|(to, _)| assert_eq!(*to, ROUTER)).count()
     }
 }

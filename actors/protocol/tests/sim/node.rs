@@ -240,11 +240,7 @@ impl Node {
                 self.routing.answer(cx.now.mono, from, answer, suspected, &mut steps);
                 self.route(steps, cx);
             }
-            Message::ClientsAnswer(_) => {
-                if let Some(holding) = message.extension() {
-                    self.routing.held(cx.now.mono, from, holding);
-                }
-            }
+            Message::Holding(holding) => self.routing.held(cx.now.mono, from, holding),
             Message::Prepare(request) => {
                 self.acceptor.prepare(from, &request, self.disk.get(&request.key), &mut effects);
             }

@@ -28,10 +28,7 @@ pub use heartbeat::Heartbeat;
 
 use actix::{Actor, AsyncContext, Context, fut::wrap_future};
 use simpledynamo_data::value::key_groups::KeyGroups;
-use simpledynamo_protocol::{
-    message::{Holding, Message, MessageKind},
-    ring::Position,
-};
+use simpledynamo_protocol::{message::Message, ring::Position};
 use std::{fmt, iter, sync::Arc};
 
 /// The leading bits of a ring position select one of 4,096 slices, which are assigned to shards
@@ -122,9 +119,7 @@ impl<T> Shards<T> {
         }
         match message {
             Message::Answer(answer) => Some(self.at(answer.op.seq)),
-            message if message.tag() == Holding::TAG => {
-                message.extension().map(|holding: Holding| self.at(holding.op.seq))
-            }
+            Message::Holding(holding) => Some(self.at(holding.op.seq)),
             message => message.key().map(|key| self.of(key)),
         }
     }

@@ -14,7 +14,7 @@ use simpledynamo_data::{
 };
 use simpledynamo_protocol::{
     message::{
-        delegations::Delegated,
+        Message,
         deliveries::{Deliver, Delivered},
     },
     ring::NodeId,
@@ -94,21 +94,21 @@ impl Outbox {
     pub(super) async fn serve_peers(self: Rc<Self>, mut inbox: mpsc::Receiver<FromNode>) {
         let capacity = Arc::new(Semaphore::new(FORWARDED_MAX));
         while let Some(FromNode { from, message, cause, .. }) = inbox.recv().await {
-            if let Some(Delivered { rpc, progress, .. }) = message.extension() {
-                self.forwarded.respond(rpc, progress);
-            } else if let Some(Delegated { rpc, result, .. }) = message.extension() {
-                self.delegation.calls.respond(rpc, result);
-            } else if let Some(request) = message.extension() {
-                self.serve_delegation(from, request, cause);
-            } else if let Some(request) = message.extension()
-                && let Ok(permit) = capacity.clone().try_acquire_owned()
-            {
-                let outbox = self.clone();
-                tokio::task::spawn_local(async move {
-                    let response = outbox.serve(request).await;
-                    outbox.forwarded.bridge.send(from, &response.into(), cause);
-                    drop(permit);
-                });
+            match message {
+                Message::Delivered(it) => self.forwarded.respond(it.rpc, it.progress),
+                Message::Delegated(it) => self.delegation.calls.respond(it.rpc, it.result),
+                Message::Delegate(request) => self.serve_delegation(from, request, cause),
+                Message::Deliver(request)
+                    if let Ok(permit) = capacity.clone().try_acquire_owned() =>
+                {
+                    let outbox = self.clone();
+                    tokio::task::spawn_local(async move {
+                        let response = outbox.serve(request).await;
+                        outbox.forwarded.bridge.send(from, &response.into(), cause);
+                        drop(permit);
+                    });
+                }
+                _ => {}
             }
         }
     }

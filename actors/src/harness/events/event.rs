@@ -76,7 +76,7 @@ pub struct ActorEvent {
     pub requests: Vec<OpId>,
     details: String,
     message: Rc<dyn Any>,
-    /// The message as another type: a conditional accept as an `Accept`, or a decoded extension.
+    /// A conditional accept as an `Accept`.
     alias: Option<Rc<dyn Any>>,
     pub(super) payload: Option<Rc<Payload>>,
 }
@@ -94,7 +94,7 @@ impl ActorEvent {
             Some(Message::AcceptIf(it)) => {
                 Some(Rc::new(Accept { key: it.key.clone(), record: it.record.clone() }))
             }
-            other => other.and_then(Message::extension_body).map(Rc::from),
+            _ => None,
         };
         let mut event = ActorEvent {
             at,

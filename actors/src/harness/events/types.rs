@@ -99,12 +99,15 @@ impl PayloadFilter {
         let has_type = |target: MessageTarget| {
             types.paths.get(&target).is_some_and(|own| own.contains(self.path))
         };
-        if let Message::Request(request) = message {
-            let messages = ObservedMessage::of_command(&request.command);
-            return messages.iter().any(|it| has_type(MessageTarget::of_key(&it.to, &it.name)));
+        match message {
+            Message::Request(request) => {
+                let messages = ObservedMessage::of_command(&request.command);
+                messages.iter().any(|it| has_type(MessageTarget::of_key(&it.to, &it.name)))
+            }
+            Message::RemoteCall(RemoteCall { target, .. }) => {
+                has_type(MessageTarget::Call(String::from_utf8_lossy(target).into_owned()))
+            }
+            _ => false,
         }
-        message.extension::<RemoteCall>().is_some_and(|call| {
-            has_type(MessageTarget::Call(String::from_utf8_lossy(&call.target).into_owned()))
-        })
     }
 }

@@ -3,9 +3,8 @@
 //!
 //! The lower bound is judged when the request arrives, and the upper one when the vote is sent.
 
-use simpledynamo_protocol::message::{AskDigests, AskGrid, AskLists, AskRows, RangeLists};
 use simpledynamo_protocol::{
-    message::{Message, RpcId},
+    message::{AskGrid, AskLists, Message, RangeLists, RpcId},
     record::ballot::{Ballot, Stamp},
     ring::{NodeId, Ring},
 };
@@ -31,8 +30,8 @@ impl Fence {
         (message, epoch): (&Message, u64),
         ring: &Ring,
     ) {
-        if let Some(AskLists { requests }) = message.extension() {
-            for (request, epoch) in requests {
+        if let Message::AskLists(AskLists { requests }) = message {
+            for (request, epoch) in requests.clone() {
                 self.arrived((from, to), (&request.into(), epoch), ring);
             }
             return;
@@ -42,15 +41,12 @@ impl Fence {
             Message::Accept(it) => (RequestId::Accept(it.record.stamp), ring.locate(&it.key)),
             Message::AcceptIf(it) => (RequestId::Accept(it.record.stamp), ring.locate(&it.key)),
             Message::Query(it) => (RequestId::Read(it.rpc), ring.locate(&it.key)),
-            Message::AskDigests(it) => (RequestId::Read(it.rpc), ring.range(it.range)),
+            Message::AskDigests(it) | Message::AskGrid(AskGrid(it)) => {
+                (RequestId::Read(it.rpc), ring.range(it.range))
+            }
             Message::AskList(it) => (RequestId::Read(it.rpc), ring.range(it.range)),
-            _ => match (message.extension(), message.extension()) {
-                (Some(AskRows { rpc, range, .. }), _)
-                | (_, Some(AskGrid(AskDigests { rpc, range }))) => {
-                    (RequestId::Read(rpc), ring.range(range))
-                }
-                _ => return,
-            },
+            Message::AskRows(it) => (RequestId::Read(it.rpc), ring.range(it.range)),
+            _ => return,
         };
         let lowest = self.0.entry((to, from, id)).or_default();
         if epoch >= range.since {
@@ -65,9 +61,9 @@ impl Fence {
         message: &Message,
         epoch: u64,
     ) -> Result<(), &'static str> {
-        if let Some(RangeLists { responses }) = message.extension() {
+        if let Message::RangeLists(RangeLists { responses }) = message {
             let check = |listed| self.check((from, to), &Message::Listed(listed), epoch);
-            return responses.into_iter().try_for_each(check);
+            return responses.iter().cloned().try_for_each(check);
         }
         let id = match message {
             Message::Promise(it) => RequestId::Prepare(it.ballot),

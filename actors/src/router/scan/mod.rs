@@ -327,12 +327,10 @@ impl Handler<FromNode> for Scan {
             message::Message::RangeCounts(RangeCounts { responses }) => {
                 responses.into_iter().for_each(|response| self.receive(from, response.into(), ctx));
             }
-            message => match message.extension() {
-                Some(RangeLists { responses }) => {
-                    responses.into_iter().for_each(|listed| self.receive(from, listed.into(), ctx));
-                }
-                None => self.receive(from, message, ctx),
-            },
+            message::Message::RangeLists(RangeLists { responses }) => {
+                responses.into_iter().for_each(|listed| self.receive(from, listed.into(), ctx));
+            }
+            message => self.receive(from, message, ctx),
         }
     }
 }

@@ -140,16 +140,13 @@ impl Store {
                 self.persist(out);
                 None
             }
-            other => {
+            &Message::AskGrid(message::AskGrid(message::AskDigests { rpc, range })) => {
                 let votes = self.acceptor.voter_state() == VoterState::Voter;
-                if let Some(message::AskGrid(message::AskDigests { rpc, range })) =
-                    other.extension()
-                {
-                    let (buckets, live) = (self.digests.grid(range), self.digests.of(range)?.live);
-                    return Some(message::Digests { rpc, range, buckets, votes, live }.into());
-                }
-                let message::AskRows { rpc, keys, .. } =
-                    other.extension().expect("a known request");
+                let (buckets, live) = (self.digests.grid(range), self.digests.of(range)?.live);
+                Some(message::Digests { rpc, range, buckets, votes, live }.into())
+            }
+            &Message::AskRows(message::AskRows { rpc, ref keys, .. }) => {
+                let votes = self.acceptor.voter_state() == VoterState::Voter;
                 let rows = keys.iter().filter_map(|key| Some(row(key, self.get(key)?))).collect();
                 Some(
                     Listed {
@@ -162,6 +159,7 @@ impl Store {
                     .into(),
                 )
             }
+            other => panic!("unexpected request: {other}"),
         }
     }
 }
