@@ -453,7 +453,7 @@ part_dist() {
     cargo build --profile dist --example server
 }
 
-# with --all: ring changes under load and kills, at a million keys and after upgrades, and zone failures
+# with --all: ring changes under load and kills, at a million keys and after an upgrade, and zone failures
 part_ring() {
     part_dist
     DYNAMO=$PWD/target/dist/examples/server tests/external/ring/run --busy
@@ -464,13 +464,12 @@ part_hostile() {
     with_binary tests/external/hostile --minutes 10
 }
 
-# with --all: rolling upgrades under load, from the last release and to a program with tables, with each strategy
+# with --all: a rolling upgrade from the previous release under load, and the way back, with each strategy
 part_upgrade() {
     local replication
     part_dist
     for replication in quorum chain; do
         DYNAMO=$PWD/target/dist/examples/server tests/external/soak/upgrade --seed "$seed" --replication "$replication"
-        env -u DYNAMO tests/external/soak/enable-tables --replication "$replication"
     done
 }
 

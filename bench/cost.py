@@ -15,37 +15,20 @@ over the starts and, of the ratios, the standard error.
 """
 
 import argparse
-import os
 import pathlib
 import random
-import signal
-import socket
 import statistics
 import subprocess
+import sys
 import tempfile
 import time
 
-IDS = (5554, 5556, 5558, 5560, 5562)
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[1] / "tests/external"))
+
+from support.launcher import LocalCluster, processor_seconds
+
 MODES = ("off", "sampled", "all")
 HERE = pathlib.Path(__file__).resolve().parent
-
-
-def free_ports(count):
-    sockets = [socket.socket() for _ in range(count)]
-    for each in sockets:
-        each.bind(("127.0.0.1", 0))
-    ports = [each.getsockname()[1] for each in sockets]
-    for each in sockets:
-        each.close()
-    return ports
-
-
-def processor_seconds(pids):
-    ticks = 0
-    for pid in pids:
-        fields = pathlib.Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
-        ticks += int(fields[11]) + int(fields[12])
-    return ticks / os.sysconf("SC_CLK_TCK")
 
 
 def benchmark(port, requests, clients, keys):
@@ -61,36 +44,26 @@ class Ring:
 
     def __init__(self, dynamo, mode, arguments):
         self.work = tempfile.TemporaryDirectory()
-        ports = free_ports(15)
+        self.cluster = LocalCluster(pathlib.Path(dynamo), pathlib.Path(self.work.name))
         config = f'durability = "{arguments.durability}"\n[logging]\nflow = "{mode}"\n'
         config += f'flow_memory = "{arguments.memory}"\n' if arguments.memory else ""
-        for at, node in enumerate(IDS):
-            client, peer, http = ports[3 * at:3 * at + 3]
-            config += (f'[[node]]\nid = {node}\nclient = "127.0.0.1:{client}"\n'
-                       f'peer = "127.0.0.1:{peer}"\nhttp = "127.0.0.1:{http}"\n')
-        file = pathlib.Path(self.work.name, "cluster.toml")
-        file.write_text(config)
-        data = f"{self.work.name}/data"
-        self.up = subprocess.Popen([dynamo, "up", "--config", file, "--data-dir", data],
-                                   stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
-        for line in self.up.stdout:
-            if line.startswith("redis-cli"):
-                break
-        self.port = ports[0]
-        self.pids = [int(pathlib.Path(data, f"{node}/pid").read_text()) for node in IDS]
+        self.cluster.configure(config)
+        self.port = self.cluster.ports_of("client")[0]
+
+    def processor_seconds(self):
+        return sum(processor_seconds(process.pid) for process in self.cluster.processes.values())
 
     def turn(self, arguments):
         """Microseconds of processor time an operation, and operations a second."""
-        before, start = processor_seconds(self.pids), time.monotonic()
+        before, start = self.processor_seconds(), time.monotonic()
         benchmark(self.port, arguments.requests, arguments.clients, arguments.keys)
         wall = time.monotonic() - start
         time.sleep(0.1)
         operations = 2 * arguments.requests
-        return ((processor_seconds(self.pids) - before) / operations * 1e6, operations / wall)
+        return ((self.processor_seconds() - before) / operations * 1e6, operations / wall)
 
     def stop(self):
-        self.up.send_signal(signal.SIGINT)
-        self.up.wait()
+        self.cluster.close()
         self.work.cleanup()
 
 
@@ -127,6 +100,7 @@ def one_start(modes, arguments):
     try:
         for mode in random.sample(modes, len(modes)):
             rings[mode] = Ring(arguments.dynamo, mode, arguments)
+            rings[mode].cluster.start_all()
             benchmark(rings[mode].port, arguments.warm, arguments.clients, arguments.keys)
         seen = {mode: [] for mode in modes}
         for _ in range(arguments.rounds):

@@ -5,8 +5,9 @@ import json
 import pathlib
 import subprocess
 
-from ring import GROUPS, NODE_IDS, PLACEMENT, free_ports, node_tables
-from turns import Process, Processes, is_ready
+from ring import GROUPS, PLACEMENT
+from support.launcher import NODE_IDS, LocalCluster
+from turns import Process, Processes, are_in_sync
 
 BENCH = pathlib.Path(__file__).resolve().parents[1]
 TARGET = BENCH.parent / "target/bench"
@@ -60,9 +61,10 @@ class Nodes:
 
 def start_cluster(processes: Processes, program: pathlib.Path, strategy: str = "quorum") -> Nodes:
     """Remote calls go to the second node, and Redis commands to the first."""
-    ports = free_ports(3 * len(NODE_IDS))
-    tables = node_tables(ports[::3], ports[1::3], ports[2::3])
-    (processes.directory / "cluster.toml").write_text(f'replication = "{strategy}"\n{PLACEMENT}{GROUPS}{tables}')
-    nodes = [processes.start(program.resolve(), node, NODE_IDS[1], ports[0]) for node in NODE_IDS]
-    processes.wait_until("the nodes are ready", lambda: all(map(is_ready, ports[2::3])))
-    return Nodes(nodes, ports[::3], ports[2::3])
+    cluster = LocalCluster(program, processes.directory)
+    cluster.configure(f'replication = "{strategy}"\n{PLACEMENT}{GROUPS}')
+    client_ports = cluster.ports_of("client")
+    # These nodes are also load processes, which take requests on their standard input.
+    nodes = [processes.start(cluster.program, node, NODE_IDS[1], client_ports[0]) for node in NODE_IDS]
+    processes.wait_until("the nodes are ready", lambda: are_in_sync(cluster))
+    return Nodes(nodes, client_ports, cluster.ports_of("http"))

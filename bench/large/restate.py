@@ -10,7 +10,7 @@ import subprocess
 import sys
 
 from namespace import require_only_loopback
-from ring import free_ports
+from support.launcher import free_port
 from turns import Process, Processes, accepts_post
 
 VERSION = "1.8.1"
@@ -78,7 +78,8 @@ def start_server(processes: Processes, config: pathlib.Path) -> Process:
 
 def start_restate(processes: Processes, count: int) -> dict[int, Process]:
     """Returns the servers by the port of their ingress. One further process runs the handlers."""
-    service_port, *ports = free_ports(1 + 3 * count)
+    service_port = free_port()
+    ports = [free_port() for _ in range(3 * count)]
     peer_ports = ports[::3]
     admin_ports = ports[1::3]
     servers = {}

@@ -1,9 +1,12 @@
 """Tests that Restate starts only beside loopback. No test starts a process: `python3 bench/large/restate_test.py`."""
 
 import pathlib
+import sys
 import tempfile
 import unittest
 from unittest import mock
+
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[2] / "tests/external"))
 
 from restate import start_restate
 

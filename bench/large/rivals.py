@@ -10,7 +10,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 
-from ring import free_ports
+from support.launcher import free_port
 
 # `bench/run` installs Valkey and Kvrocks here.
 INSTALLED = pathlib.Path(__file__).resolve().parents[2] / "target/tools/rivals/bin"
@@ -38,7 +38,7 @@ def rival(name: str) -> Iterator[int]:
     executable = shutil.which(program, path=f"{os.environ['PATH']}:{INSTALLED}")
     if executable is None:
         sys.exit(f"{program} is missing: install it with `bench/run --build --only {name}`, or omit {name} from --rivals")
-    (port,) = free_ports(1)
+    port = free_port()
     with tempfile.TemporaryDirectory() as directory:
         command = [executable, "--bind", "127.0.0.1", "--port", str(port), "--dir", directory, *settings]
         with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server:

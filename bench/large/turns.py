@@ -16,6 +16,8 @@ import time
 import urllib.request
 from collections.abc import Callable, Mapping
 
+from support.launcher import LocalCluster, passes_probe
+
 TIMEOUT_SECONDS = 120
 Process = subprocess.Popen[str]
 
@@ -67,10 +69,8 @@ class Processes(contextlib.ExitStack):
             time.sleep(0.05)
 
 
-def is_ready(http_port: int) -> bool:
-    with contextlib.suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{http_port}/in-sync", timeout=5):
-        return True
-    return False
+def are_in_sync(cluster: LocalCluster) -> bool:
+    return all(passes_probe(port, "/in-sync") for port in cluster.ports_of("http"))
 
 
 def accepts_post(port: int, path: str, body: object) -> bool:

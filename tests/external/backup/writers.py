@@ -8,8 +8,9 @@ the clients began.
 import array
 import random
 import selectors
-import socket
 import time
+
+from support.resp import Connection, as_bytes
 
 VALUE_BYTES = 100
 FILLER = random.Random(1).randbytes(4096).hex().encode()
@@ -25,16 +26,11 @@ def value(number, version):
     return head + FILLER[at : at + VALUE_BYTES - len(head)]
 
 
-def command(*words):
-    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
-
-
 class Writer:
     """One connection with one write on its way. It overwrites a key and creates one in turn."""
 
     def __init__(self, port, place, clients, keys):
-        self.socket = socket.create_connection(("127.0.0.1", port))
-        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.connection = Connection(port, as_bytes)
         self.place, self.clients, self.keys = place, clients, keys
         self.dice = random.Random(place)
         # Of each write: the key, when it was sent, when it was acknowledged. Its version is its place here, from 1 on.
@@ -52,15 +48,15 @@ class Writer:
 
     def send(self):
         number = self.numbers[-1]
-        self.socket.sendall(command(b"SET", name(number), value(number, len(self.numbers))))
+        self.connection.send([["SET", name(number), value(number, len(self.numbers))]])
 
     def hear(self):
         """An answer has come. Whether the write is acknowledged; else it was sent once more."""
-        reply = self.socket.recv(4096)
-        if reply == b"+OK\r\n":
+        reply = self.connection.read()
+        if reply == b"OK":
             self.acked.append(time.monotonic())
             return True
-        if not reply.startswith((b"-UNKNOWN", b"-NOQUORUM", b"-BUSY")):
+        if not str(reply).startswith(("UNKNOWN", "NOQUORUM", "BUSY")):
             raise ConnectionError(f"a write was answered {reply!r}")
         self.send()
         return False
@@ -100,7 +96,7 @@ class Writers:
     def run(self):
         waiting = selectors.DefaultSelector()
         for writer in self.all:
-            waiting.register(writer.socket, selectors.EVENT_READ, writer)
+            waiting.register(writer.connection.socket, selectors.EVENT_READ, writer)
             writer.begin()
         left = len(self.all)
         while left:

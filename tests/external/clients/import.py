@@ -3,7 +3,6 @@ them, from the running server and from its file. Then the ring is backed up, res
 DYNAMO RING_DIR PORT…"""
 
 import random
-import socket
 import subprocess
 import sys
 import tempfile
@@ -11,6 +10,7 @@ import time
 
 import redis
 from checks import check, done, equal
+from support.launcher import free_port
 
 DYNAMO, RING_DIR = sys.argv[1:3]
 PORTS = [int(port) for port in sys.argv[3:]]
@@ -21,11 +21,6 @@ BATCH = 500
 PATIENCE = 30  # seconds
 
 chance = random.Random(7)
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as held:
-        return held.getsockname()[1]
 
 
 def server(home, file="dump.rdb"):

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
-from client import Reply
 from normalize import in_order
+from support.resp import Reply
 
 
 class Allowed(NamedTuple):

@@ -5,10 +5,11 @@ from typing import NamedTuple
 
 from allowed import is_allowed
 from cases import Case
-from client import Reply, Words
+from client import Words
 from execute import Transcript, execute
 from normalize import SCANS
 from servers import NEWEST
+from support.resp import Reply
 
 # Shrinking repeats a failure many times, so it waits fewer seconds for a lost `expired` event.
 SHRINKING_PATIENCE = 2

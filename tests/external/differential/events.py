@@ -4,7 +4,8 @@ import asyncio
 from contextlib import suppress
 from typing import NamedTuple
 
-from client import Connection, Reply, Words
+from client import Connection, Words
+from support.resp import Reply
 
 # A message on this channel follows the earlier events of its node.
 BARRIER = b"__key_barrier"

@@ -6,10 +6,11 @@ from collections import defaultdict
 from contextlib import nullcontext
 
 from cases import CLIENTS, DATABASES, PAYLOAD, Case, Command, Script, Step, words_of
-from client import Connection, Reply, Words, words
+from client import Connection, Words, words
 from events import EXPIRY_PATIENCE, Subscriber
 from metrics import RouteMeter
 from normalize import normalize
+from support.resp import Reply, as_reply
 
 # The commands and their replies, by their place in the case.
 Transcript = dict[str, tuple[Words, Reply]]
@@ -53,7 +54,7 @@ class Execution:
         self.payload = b"none"
 
     async def connect(self, node: int, protocol: int = 2) -> Connection:
-        connection = await Connection.open(self.ports[node % len(self.ports)])
+        connection = await Connection.open(self.ports[node % len(self.ports)], as_reply)
         self.connections.append(connection)
         await connection.require(words(f"HELLO {protocol}"))
         return connection
@@ -163,5 +164,5 @@ async def execute(
         raise RuntimeError(f"the server at ports {ports} failed after {last}: {error!r}") from error
     finally:
         for connection in execution.connections:
-            connection.writer.close()
+            connection.close()
     return execution.transcript

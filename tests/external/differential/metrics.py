@@ -7,17 +7,14 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from cases import Case, Step
-from nodes import HOST
 from routes import CONTINUATIONS
+from support.launcher import http_get
 
 METRIC = "dynamo_route_commands_total"
 
 
 async def commands_by_route(port: int) -> Counter[str]:
-    reader, writer = await asyncio.open_connection(HOST, port)
-    writer.write(f"GET /metrics HTTP/1.0\r\nHost: {HOST}\r\n\r\n".encode())
-    text = (await reader.read()).decode()
-    writer.close()
+    text = await asyncio.to_thread(http_get, port, "/metrics")
     samples = re.findall(rf'^{METRIC}{{route="(\w+)"}} (\d+)$', text, re.MULTILINE)
     return Counter({route: int(count) for route, count in samples})
 

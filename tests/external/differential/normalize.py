@@ -2,7 +2,8 @@
 
 from dataclasses import dataclass
 
-from client import Reply, Words, words
+from client import Words, words
+from support.resp import Reply
 
 UNORDERED = words("KEYS SMEMBERS SINTER SUNION SDIFF SPOP SRANDMEMBER HKEYS HVALS HRANDFIELD ZRANDMEMBER")
 SCANS = words("SCAN SSCAN HSCAN")

@@ -4,8 +4,9 @@ import re
 import zlib
 
 from cases import Case, words_of
-from client import Reply, Words
+from client import Words
 from compare import Difference
+from support.resp import Reply
 
 LINES_MAX = 40
 

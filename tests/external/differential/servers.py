@@ -7,14 +7,12 @@ import subprocess
 import sys
 import tempfile
 from contextlib import ExitStack
-from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
-from client import Connection
-from nodes import HOST, Cluster, is_free, until
+from support.launcher import ROOT, LocalCluster, free_port, is_listening, program_under_test, until
+from support.resp import HOST
 
-ROOT = Path(__file__).resolve().parents[3]
 # The conda-forge release of each version of Redis.
 RELEASES = {"7.2": "7.2.11", "8.8": "8.8.0"}
 NEWEST = "8.8"
@@ -46,7 +44,7 @@ def redis_binary(version: str) -> Path:
 
 async def start_redis(stack: ExitStack, version: str, first_port: int) -> int:
     binary = redis_binary(version)
-    port = next(filter(is_free, count(first_port)))
+    port = free_port(first_port)
     folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="differential-"))
     # SORT with ALPHA depends on the locale, and the delay of a blocking command's time-out on hz.
     options = ["--bind", HOST, "--port", str(port), "--save", "", "--locale-collate", "C", "--hz", "100"]
@@ -54,33 +52,28 @@ async def start_redis(stack: ExitStack, version: str, first_port: int) -> int:
     stack.callback(process.wait)
     stack.callback(process.kill)
 
-    async def is_listening() -> bool:
+    async def has_started() -> bool:
         if process.poll() is not None:
             raise RuntimeError(f"Redis {version} has ended")
-        try:
-            (await Connection.open(port)).writer.close()
-        except OSError:
-            return False
-        return True
+        return is_listening(port)
 
-    await until(is_listening, f"Redis {version} listens")
+    await until(has_started, f"Redis {version} listens")
     return port
 
 
 async def start_cluster(stack: ExitStack, replication: str, first_port: int) -> Target:
-    dynamo = Path(os.environ.get("DYNAMO", ROOT / "target/release/dynamo")).resolve()
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="differential-")))
-    cluster = Cluster(dynamo, folder, first_port)
+    cluster = LocalCluster(program_under_test(), folder, first_port)
 
     def show_crashes() -> None:
         for node, process in cluster.processes.items():
-            log = (folder / f"{node}.log").read_text(errors="replace")
+            log = cluster.log(node)
             if process.poll() is not None or "panicked" in log:
                 print(f"the log of node {node} ({replication}) ends with:\n{log[-2000:]}")
 
     stack.callback(cluster.close)
     stack.callback(show_crashes)
     strategy = KEY_GROUPS if replication == "groups" else f'replication = "{replication}"'
-    await cluster.found(f"{strategy}\n{SETTINGS}", [""] * 3, has_cluster_ports=False)
-    nodes = cluster.ports.values()
-    return Target([ports["client"] for ports in nodes], [ports["http"] for ports in nodes])
+    cluster.configure(f"{strategy}\n{SETTINGS}", [1, 2, 3])
+    await asyncio.to_thread(cluster.start_all)
+    return Target(cluster.ports_of("client"), cluster.ports_of("http"))

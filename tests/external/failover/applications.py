@@ -16,9 +16,9 @@ import time
 from pathlib import Path
 
 from cluster import NODES, Cluster, until
+from support.launcher import ROOT
 
 HERE = Path(__file__).resolve().parent
-ROOT = HERE.parents[2]
 TOOLS = ROOT / "target/tools/failover"
 PYTHON = TOOLS / "python/bin/python"
 
@@ -110,7 +110,8 @@ class Application:
         def port(match: re.Match[str]) -> str:
             # go-redis takes the first answer of all its Sentinels, so it gets one and must discover the others.
             offset = 0 if self.language == "go" else (int(match[2]) - 108) // 4
-            return str(self.cluster.ports[(node + offset) % NODES][sentinel if match[1] == "11" else "cluster"])
+            ports = self.cluster.ports[NODES[(NODES.index(node) + offset) % len(NODES)]]
+            return str(ports[sentinel if match[1] == "11" else "cluster"])
 
         code = "".join(snippet(heading, self.cluster.features) for heading in self.headings)
         return re.sub(r"\b(11|14)(108|112|116)\b", port, code)
@@ -187,7 +188,7 @@ class Application:
                     return
                 await self.stop()
             await self.start(node)
-        raise RuntimeError(f"{self.name} does not use node {node + 1}")
+        raise RuntimeError(f"{self.name} does not use node {node}")
 
     def outage(self, since: float, steps: int) -> float | None:
         """The longest time without a success after `since`, once there have been `steps` successes."""

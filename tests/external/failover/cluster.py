@@ -3,19 +3,20 @@
 import asyncio
 import contextlib
 import itertools
-import os
 import signal
-import socket
 import ssl
-import subprocess
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable
 from functools import partial
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
-NODES = 5
-HOST = "127.0.0.1"
+from support.launcher import SERVICES, LocalCluster, free_port, program_under_test
+from support.resp import HOST, AsyncConnection, ErrorReply
+
+NODES = (1, 2, 3, 4, 5)
+# The node that joins.
+NEWCOMER = 6
 # The rules that docs/clients.md gives for an application's user.
 USERS = "user app on >secret ~* &* +@all -@dangerous +info +role\n"
 
@@ -28,31 +29,17 @@ async def until(holds: Callable[[], bool], describe: Callable[[], str]) -> None:
         await asyncio.sleep(0.02)
 
 
-def free_ports(first: int) -> Iterator[int]:
-    for port in itertools.count(first):
-        try:
-            socket.create_server((HOST, port)).close()
-        except OSError:
-            continue
-        yield port
-
-
-class Cluster:
-    def __init__(self, dynamo: Path, folder: Path, features: set[str], first_port: int) -> None:
-        self.dynamo, self.folder, self.features = dynamo, folder, features
-        free = free_ports(first_port)
-        self.ports = [{name: next(free) for name in ("client", "cluster", "peer", "http")} for _ in range(NODES)]
-        self.spare_ports = {name: next(free) for name in self.ports[0]}
-        if "sentinel" in features:
-            for ports in self.ports:
-                ports["sentinel"] = next(free)
-        self.proxies = {pair: next(free) for pair in itertools.permutations(range(NODES), 2)}
+class Cluster(LocalCluster):
+    def __init__(self, folder: Path, features: set[str], first_port: int) -> None:
+        super().__init__(program_under_test(), folder, first_port)
+        self.features = features
+        self.add_nodes(NODES, [*SERVICES, "cluster", *features & {"sentinel"}])
+        self.proxies = {pair: free_port(first_port) for pair in itertools.permutations(NODES, 2)}
         self.servers: list[asyncio.Server] = []
-        self.processes: dict[int, subprocess.Popen[bytes]] = {}
         self.cut_off: int | None = None
         self.interrupted: set[asyncio.StreamWriter] = set()
         if "TLS" in features:
-            subprocess.run([dynamo, "init", "--tls"], cwd=folder, check=True, capture_output=True)
+            self.init("--tls")
         (folder / "users.acl").write_text(USERS)
 
     async def __aenter__(self) -> Self:
@@ -61,15 +48,13 @@ class Cluster:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        for process in self.processes.values():
-            process.kill()
-            process.wait()
+        self.close()
         for server in self.servers:
             server.close()
         # The proxies' connections end when they see that the nodes are gone.
         await asyncio.sleep(0.1)
 
-    def configuration(self, me: int) -> str:
+    def settings(self) -> str:
         lines = ['placement = "slots"'] if "slots" in self.features else []
         if "password" in self.features:
             lines.append('password = "secret"' if "user" not in self.features else 'password = "admin"')
@@ -77,35 +62,29 @@ class Cluster:
             lines.append('users = "users.acl"')
         if "TLS" in self.features:
             lines.append('[tls]\ncertificate = "tls/node.pem"\nkey = "tls/node.key"\nauthority = "tls/authority.pem"')
-        for node, ports in enumerate(self.ports):
-            ports = {**ports, "peer": self.proxies.get((me, node), ports["peer"])}
-            lines += ["[[node]]", f"id = {node + 1}", *(f'{name} = "{HOST}:{port}"' for name, port in ports.items())]
-        return "\n".join(lines) + "\n"
+        return "\n".join(lines)
 
     def start(self, node: int) -> None:
-        (self.folder / f"{node}.toml").write_text(self.configuration(node))
-        self.launch(node, "node", str(node + 1), "--config", f"{node}.toml")
-
-    def launch(self, number: int, *arguments: str) -> subprocess.Popen[bytes]:
-        command = [self.dynamo, *arguments, "--data-dir", "data"]
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("DYNAMO_")}
-        with (self.folder / f"{number}.log").open("ab") as log:
-            self.processes[number] = subprocess.Popen(command, cwd=self.folder, env=environment, stdout=log, stderr=log)
-        return self.processes[number]
+        peers = {other: self.proxies[node, other] for other in NODES if other != node}
+        self.write_config(self.settings(), f"{node}.toml", peers)
+        self.launch(node, "--config", f"{node}.toml")
 
     async def add_node(self) -> None:
         """Joins one more node, and waits until it has its share of the ring."""
-        addresses = (f"--{name}={HOST}:{port}" for name, port in self.spare_ports.items())
-        self.launch(NODES, "node", str(NODES + 1), "--config", "0.toml", *addresses, "--join")
+        addresses = (f"--{name}={HOST}:{free_port(self.first_port)}" for name in (*SERVICES, "cluster"))
+        self.launch(NEWCOMER, "--config", "1.toml", *addresses, "--join")
+        request = ["ring", "add", NEWCOMER, "--config", "1.toml", "--yes", "--wait"]
         end = time.monotonic() + 90
         # The request is refused until the node has joined.
         while True:
-            adding = self.launch(NODES + 1, "ring", "add", str(NODES + 1), "--config", "0.toml", "--yes", "--wait")
-            if await asyncio.to_thread(adding.wait, 90) == 0:
+            try:
+                await asyncio.wait_for(asyncio.to_thread(self.run, *request), 90)
+            except RuntimeError as refusal:
+                if time.monotonic() > end:
+                    raise TimeoutError(self.log(NEWCOMER)[-1000:]) from refusal
+                await asyncio.sleep(0.2)
+            else:
                 return
-            if time.monotonic() > end:
-                raise TimeoutError([(self.folder / f"{it}.log").read_text()[-1000:] for it in (NODES, NODES + 1)])
-            await asyncio.sleep(0.2)
 
     async def forward(self, pair: tuple[int, int], reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Forwards one connection. A cut silently drops its bytes, as a failed switch does."""
@@ -132,64 +111,62 @@ class Cluster:
         elif fault == "pause":
             self.processes[node].send_signal(signal.SIGSTOP)
         else:
-            self.processes[node].send_signal({"kill": signal.SIGKILL, "stop": signal.SIGTERM}[fault])
-            await asyncio.to_thread(self.processes[node].wait)
+            await asyncio.to_thread(self.stop, node, {"kill": signal.SIGKILL, "stop": signal.SIGTERM}[fault])
 
     async def heal(self) -> None:
         """Starts the nodes that are down, ends all other faults, and waits until every node sees all the others."""
         self.cut_off = None
         while self.interrupted:
             self.interrupted.pop().close()
-        for node in range(NODES):
+        for node in NODES:
             if node in self.processes and self.processes[node].poll() is None:
                 self.processes[node].send_signal(signal.SIGCONT)
             else:
                 self.start(node)
         end = time.monotonic() + 90
-        for node in range(NODES):
+        for node in NODES:
             while not await self.sees_all(node):
                 if time.monotonic() > end:
-                    raise TimeoutError((self.folder / f"{node}.log").read_text()[-2000:])
+                    raise TimeoutError(self.log(node)[-2000:])
                 await asyncio.sleep(0.05)
 
     async def sees_all(self, node: int) -> bool:
         try:
-            reader, writer = await self.send(self.ports[node]["cluster"], "CLUSTER INFO\r\nQUIT")
-            with contextlib.closing(writer):
-                return f"cluster_size:{NODES}".encode() in await reader.read()
-        except OSError:
+            return f"cluster_size:{len(NODES)}" in await self.call(node, "CLUSTER INFO", "cluster")
+        except (OSError, ErrorReply):
             return False
 
     async def master(self) -> int:
         """Waits until all Sentinel ports name the same master to this host, and returns it."""
         async with asyncio.timeout(90):
             while True:
-                replies = []
-                for ports in self.ports:
-                    reader, writer = await self.send(ports["sentinel"], "SENTINEL MASTER mymaster\r\nQUIT")
-                    with contextlib.closing(writer):
-                        replies.append(await reader.read())
-                for node, ports in enumerate(self.ports):
-                    if all(b"\n%d\r" % ports["client"] in reply for reply in replies):
-                        return node
+                with contextlib.suppress(ErrorReply):
+                    replies = [await self.call(node, "SENTINEL MASTER mymaster", "sentinel") for node in NODES]
+                    for node, ports in self.ports.items():
+                        if all(str(ports["client"]) in reply for reply in replies):
+                            return node
                 await asyncio.sleep(0.05)
 
-    async def send(self, port: int, commands: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    async def connect(self, node: int, service: str = "client") -> AsyncConnection:
         tls = ssl.create_default_context(cafile=self.folder / "tls/authority.pem") if "TLS" in self.features else None
-        reader, writer = await asyncio.open_connection(HOST, port, ssl=tls)
+        connection = await AsyncConnection.open(self.ports[node][service], tls=tls)
         if "password" in self.features:
-            writer.write(b"AUTH admin\r\n" if "user" in self.features else b"AUTH secret\r\n")
-        writer.write(f"{commands}\r\n".encode())
-        return reader, writer
+            await connection.call("AUTH admin" if "user" in self.features else "AUTH secret")
+        return connection
+
+    async def call(self, node: int, command: str, service: str = "client") -> Any:
+        with await self.connect(node, service) as connection:
+            return await connection.call(command)
 
     @contextlib.asynccontextmanager
     async def monitor(self, node: int) -> AsyncIterator[bytearray]:
         """Collects the commands that the node receives."""
-        reader, writer = await self.send(self.ports[node]["client"], "MONITOR")
+        connection = await self.connect(node)
+        await connection.call("MONITOR")
         commands = bytearray()
 
         async def collect() -> None:
-            while data := await reader.read(65536):
+            while data := await connection.reader.read(65536):
                 commands.extend(data)
 
         task = asyncio.create_task(collect())
@@ -197,4 +174,4 @@ class Cluster:
             yield commands
         finally:
             task.cancel()
-            writer.close()
+            connection.close()

@@ -5,7 +5,8 @@ import signal
 import time
 
 from fixture import call
-from nodes import HOST, until
+from support.launcher import until
+from support.resp import HOST
 
 WRITES = """
 SET a 1 EX 100 GET; SET b 2 EXAT 4000000000; SETEX c 9000 3; GETEX a EX 500; EXPIRE a 9000 GT; EXPIRE c 200 LT; INCR b
@@ -375,8 +376,8 @@ async def way_back(it):
     for file in ["converted.rdb"] + ["back.rdb"] * (it.name != "valkey-9.1"):
         it.source_port = await it.start_server("--dbfilename", file)
         await (await it.importer("--compare")).ends(0, "no difference")
-    it.cluster.kill(1)
-    it.cluster.kill(2)
+    it.cluster.stop(1, signal.SIGKILL)
+    it.cluster.stop(2, signal.SIGKILL)
     await (await it.spawn(*download)).ends(1, "SYNC with master failed")
 
 

@@ -9,11 +9,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-from client import Connection
-from nodes import HOST, PATIENCE, Cluster, until
 from proxy import Proxy
+from support.launcher import PATIENCE, ROOT, LocalCluster, free_port, program_under_test, until
+from support.resp import HOST, AsyncConnection, as_bytes, checked
 
-ROOT = Path(__file__).resolve().parents[3]
 # The conda-forge package of each source. "system" is the redis-server in PATH.
 SOURCES = {
     "system": None,
@@ -38,22 +37,16 @@ def source_binary(name):
     return binary
 
 
-def plain(reply):
-    if reply.kind == "-":
-        raise RuntimeError(reply.value.decode())
-    if reply.is_aggregate:
-        return [plain(it) for it in reply.value]
-    return int(reply.value) if reply.kind == ":" else reply.value
+def without_errors(reply):
+    """Raises the first error, also one in the reply to EXEC."""
+    return [without_errors(it) for it in reply] if isinstance(reply, list) else checked([reply])[0]
 
 
 async def call(port, *commands):
     """Runs commands, each a line or a list of bytes, on a new connection. Returns the last reply."""
-    connection = await Connection.open(port)
-    try:
-        connection.send([it.encode() for it in shlex.split(one)] if isinstance(one, str) else one for one in commands)
-        return [plain(await connection.read()) for _ in commands][-1]
-    finally:
-        connection.writer.close()
+    with await AsyncConnection.open(port, as_bytes) as connection:
+        connection.send(shlex.split(one) if isinstance(one, str) else one for one in commands)
+        return [without_errors(await connection.read()) for _ in commands][-1]
 
 
 class Program:
@@ -93,28 +86,29 @@ class Migration:
     def __init__(self, folder, source, first_port):
         self.folder = folder
         self.name = source
-        self.dynamo = Path(os.environ.get("DYNAMO", ROOT / "target/release/dynamo")).resolve()
-        self.cluster = Cluster(self.dynamo, folder, first_port)
+        self.dynamo = program_under_test()
+        self.cluster = LocalCluster(self.dynamo, folder, first_port)
         self.programs = []
         self.proxy = Proxy()
         self.config = "cluster.toml"
 
     async def start(self, settings, nodes):
-        await self.cluster.found(settings, [""] * nodes, has_cluster_ports=False)
+        self.cluster.configure(settings, range(1, nodes + 1))
+        await asyncio.to_thread(self.cluster.start_all)
         self.source_port = await self.start_server()
         self.port = self.cluster.ports[nodes]["client"]
 
     async def use_proxy(self):
         text = (self.folder / self.config).read_text()
         for ports in self.cluster.ports.values():
-            port = next(self.cluster.free)
+            port = free_port(self.cluster.first_port)
             await self.proxy.listen(port, ports["client"])
             text = text.replace(f':{ports["client"]}"', f':{port}"')
         self.config = "proxied.toml"
         (self.folder / self.config).write_text(text)
 
     async def start_server(self, *options):
-        port = next(self.cluster.free)
+        port = free_port(self.cluster.first_port)
         fixed = ["--bind", HOST, "--port", port, "--save", "", "--dbfilename", f"{port}.rdb"]
         fixed += ["--repl-diskless-sync-delay", 0, "--repl-backlog-size", "256mb", "--enable-debug-command", "yes"]
         server = await self.spawn(source_binary(self.name), *fixed, *options)

@@ -3,9 +3,10 @@
 import asyncio
 import contextlib
 
-from nodes import HOST, PATIENCE
+from support.launcher import PATIENCE
+from support.resp import HOST, encode
 
-EXEC = b"*1\r\n$4\r\nEXEC\r\n"
+EXEC = encode(["EXEC"])
 
 
 class HeldExec:

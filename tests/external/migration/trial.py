@@ -5,7 +5,8 @@ import random
 import time
 from pathlib import Path
 
-from fixture import ROOT, call
+from fixture import call
+from support.launcher import ROOT
 
 TOOLS = ROOT / "target/tools/migration"
 PAUSE_MAX = 5
@@ -64,10 +65,11 @@ async def trial(it, keys, rate, is_busy):
     importer = await it.importer("--follow")
     await expect(importer, "resuming at offset")
     await expect(importer, "caught up")
-    it.cluster.kill(1)
+    it.cluster.processes[1].kill()
     await expect(importer, "trying another node")
     await it.replicate("SET applied-without-a-node 1")
-    await it.cluster.start(1)
+    it.cluster.launch(1)
+    await asyncio.to_thread(it.cluster.wait_until_ready, 1)
     last = await it.importer("--follow", "--finish")
     await importer.ends(1, "another importer has taken over")
     await expect(last, "press Enter")

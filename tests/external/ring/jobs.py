@@ -5,7 +5,8 @@ import asyncio
 import os
 from pathlib import Path
 
-from nodes import PATIENCE, Cluster, until
+from nodes import Cluster
+from support.launcher import PATIENCE, until
 
 JOBS = 100_000
 PACKAGES = ["bullmq@6.9.14", "ioredis@6.2.0"]

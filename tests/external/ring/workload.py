@@ -11,7 +11,8 @@ from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from nodes import Cluster, Connection, ErrorReply
+from nodes import Cluster
+from support.resp import ErrorReply, checked
 
 KEYS = 200
 ACCOUNTS = 4
@@ -46,7 +47,7 @@ class Client:
             if not self.connection and self.cluster.serving:
                 self.node = self.random.choice(sorted(self.cluster.serving))
                 with contextlib.suppress(OSError):
-                    self.connection = await Connection.open(self.cluster.ports[self.node]["client"])
+                    self.connection = await self.cluster.connect(self.node)
             if self.connection:
                 self.serial += 1
                 await step(self)
@@ -54,7 +55,7 @@ class Client:
 
     def disconnect(self) -> None:
         if self.connection:
-            self.connection.writer.close()
+            self.connection.close()
         self.connection = None
 
     async def send(self, *commands: str) -> Any:
@@ -63,8 +64,8 @@ class Client:
             return UNKNOWN
         self.began, reply, error = time.monotonic(), UNKNOWN, None
         try:
-            reply = (await self.connection.pipeline(list(commands)))[-1]
-        except (OSError, EOFError, ErrorReply) as failure:
+            reply = checked(await self.connection.pipeline(commands))[-1]
+        except (OSError, ErrorReply) as failure:
             self.disconnect()
             if not isinstance(failure, ErrorReply) and self.node not in self.cluster.serving:
                 return UNKNOWN
@@ -148,11 +149,11 @@ class Workload:
             now = time.monotonic()
             self.popped += [(job, now, now) for job in await self.cluster.call(f"LRANGE queue:{queue} 0 -1")]
         history = "\n".join(self.history).encode()
-        command = [self.cluster.dynamo, "check", "-"]
-        checked = await asyncio.to_thread(subprocess.run, command, input=history, capture_output=True, check=False)
-        print(checked.stdout.decode()[:3000], checked.stderr.decode(), sep="", end="")
+        command = [self.cluster.program, "check", "-"]
+        check = await asyncio.to_thread(subprocess.run, command, input=history, capture_output=True, check=False)
+        print(check.stdout.decode()[:3000], check.stderr.decode(), sep="", end="")
         print(f"{len(self.pushed)} jobs were pushed, and {self.unknown_pops} pops had no reply")
-        history_faults = ["the history is not linearizable"] if checked.returncode else []
+        history_faults = ["the history is not linearizable"] if check.returncode else []
         return [*history_faults, *self.violations, *self.queue_violations()]
 
     def queue_violations(self) -> Iterator[str]:

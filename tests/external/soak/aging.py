@@ -54,7 +54,7 @@ async def compare(title: str, aged: Load, new: Load, pairs: int, stalled_seconds
 async def new_cluster(aged: Load, arguments: argparse.Namespace) -> AsyncIterator[Load]:
     folder = aged.cluster.folder / "new"
     folder.mkdir()
-    with contextlib.closing(Cluster(aged.cluster.dynamo, folder, next(aged.cluster.free))) as cluster:
+    with Cluster(aged.cluster.program, folder, arguments.first_port) as cluster:
         await found(cluster, arguments.replication, SHORT_GRACE)
         async with connected(cluster, not arguments.no_entities) as load:
             await load.fill(with_tables=not arguments.no_entities)

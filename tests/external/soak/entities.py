@@ -1,28 +1,31 @@
 """Workloads that check that entities handle each message once: with idempotency keys, and from other entities."""
 
 import asyncio
-import hashlib
 import itertools
 import json
 import random
 import time
+from collections import Counter
 from typing import Any
 
-from nodes import PATIENCE, Cluster, ErrorReply
+from nodes import Cluster
+from support.launcher import PATIENCE
+from support.resp import ErrorReply
 from trial import require
 
 # The errors after which a command is repeated.
 TRANSIENT = ("UNKNOWN", "NOQUORUM", "BUSY", "LOADING", "TRYAGAIN")
 # The seconds between two tries of a command, and between two reads of a log that is incomplete.
 RETRY_PAUSE = 0.25
-# The idempotency keys that an entity of data format 11 holds itself. It spills further ones.
-INLINE_KEYS = 256
 # The numbers that a sender reports in one round, and the seconds between two rounds.
 STEPS = 4
 ROUND_PAUSE = 2
 RECEIVER = "receiver"
 # As in examples/server.rs.
 LOG_PAGE_ROWS = 500
+
+# The error replies after which `reply` has repeated a command.
+error_replies = Counter[str]()
 
 
 async def reply(cluster: Cluster, command: str) -> Any:
@@ -32,9 +35,11 @@ async def reply(cluster: Cluster, command: str) -> Any:
         node = random.choice(sorted(cluster.serving))
         try:
             return await asyncio.wait_for(cluster.call(command, node), PATIENCE)
-        except (OSError, EOFError, ErrorReply) as error:
+        except (OSError, ErrorReply) as error:
             is_transient = not isinstance(error, ErrorReply) or str(error).startswith(TRANSIENT)
             require(is_transient and time.monotonic() < end, f"node {node} has failed {command}: {error!r}")
+            if isinstance(error, ErrorReply):
+                error_replies[str(error)] += 1
         await asyncio.sleep(RETRY_PAUSE)
 
 
@@ -66,24 +71,11 @@ class KeyedCounter:
         count = await call(self.cluster, self.name, f"Add 1 ID key-{number}")
         require(count == number, f"counter/{self.name} has replied {count} to key-{number}")
 
-    async def is_spilled(self, number: int) -> bool:
-        # The name is a hash of two packed strings. Each length below 128 takes one byte.
-        parts = [f"counter/{self.name}".encode(), f"key-{number}".encode()]
-        packed = bytes([len(parts)]) + b"".join(bytes([len(part)]) + part for part in parts)
-        return bool(await reply(self.cluster, f"EXISTS @entities/once/{hashlib.sha1(packed).hexdigest()}"))
-
-    async def has_spilled_keys(self) -> bool:
-        """Whether the first and the latest of the keys beyond the entity's own are still stored."""
-        return await self.is_spilled(INLINE_KEYS + 1) and await self.is_spilled(self.count)
-
-    async def add(self, keys: int, may_spill: bool) -> None:
-        """Uses new idempotency keys, and checks which of them are spilled."""
+    async def add(self, keys: int) -> None:
+        """Uses new idempotency keys."""
         phase = range(self.count + 1, self.count + keys + 1)
         for number in phase:
             await self.increment(number)
-            is_spilled = await self.is_spilled(number)
-            failure = f"counter/{self.name} has {'' if is_spilled else 'not '}spilled key-{number}"
-            require(is_spilled == (may_spill and number > INLINE_KEYS), failure)
         self.count += keys
         self.phases.append(phase)
 

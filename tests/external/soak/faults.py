@@ -7,8 +7,9 @@ import signal
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from nodes import PATIENCE, Cluster, until
+from nodes import Cluster
 from resources import process_status
+from support.launcher import PATIENCE, until
 from trial import require, require_running
 
 # Longer than the nodes' deadline, so that a paused node resumes with commands in doubt.
@@ -38,7 +39,7 @@ async def pause(cluster: Cluster, node: int) -> None:
     await asyncio.sleep(OUTAGE_SECONDS)
     require(await is_stopped(cluster, node), f"node {node} has not stayed paused")
     process.send_signal(signal.SIGCONT)
-    await asyncio.wait_for(until(lambda: cluster.is_ready_or_gone(node), f"node {node} is ready"), PATIENCE)
+    await asyncio.to_thread(cluster.wait_until_ready, node)
 
 
 async def stall(cluster: Cluster, seconds: float) -> None:

@@ -26,6 +26,8 @@ const emptyTally = () => ({
   latencies: {},
   /** @type {Record<string, number>} */
   errors: {},
+  /** @type {Record<string, number>} */
+  error_replies: {},
 });
 let tally = emptyTally();
 let serial = 0;
@@ -37,8 +39,9 @@ const backlog = () => inFlight.size + jobs.waiting.size;
 
 /** @param {Error} error */
 function countError(error) {
-  const kind = error.message.replace(/\d+/g, "N").slice(0, 100);
+  const kind = error.message.replace(/\d+/g, "N").slice(0, 200);
   tally.errors[kind] = (tally.errors[kind] ?? 0) + 1;
+  if (error.name === "ReplyError") tally.error_replies[kind] = (tally.error_replies[kind] ?? 0) + 1;
 }
 
 /** @param {Error} error */

@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from jobs import PACKAGES
-from nodes import PATIENCE, Cluster, until
-from trial import NODES, ROOT, Failure, require, require_running, until_in_sync
+from nodes import Cluster
+from support.launcher import PATIENCE, ROOT, until
+from trial import NODES, Failure, require, require_running, until_in_sync
 
 WARM_UP_SECONDS = 10
 CAPACITY_SECONDS = 30
@@ -35,6 +36,8 @@ class Report:
     shed: int
     latencies: dict[str, int]
     errors: dict[str, int]
+    # The errors that nodes have replied, as opposed to those of connections.
+    error_replies: dict[str, int]
     backlog: int
     # The jobs that have run since the start of the trial.
     jobs: int

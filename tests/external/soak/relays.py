@@ -11,7 +11,8 @@ import time
 from collections.abc import AsyncIterator
 
 from entities import RETRY_PAUSE, call, log
-from nodes import PATIENCE, Cluster
+from nodes import Cluster
+from support.launcher import PATIENCE
 from trial import require
 
 # The relays by their carrier. Those in outboxes never pause, so they are fewer.

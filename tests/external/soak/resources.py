@@ -6,7 +6,8 @@ import os
 import re
 from pathlib import Path
 
-from nodes import HOST, Cluster
+from nodes import Cluster
+from support.launcher import http_get
 
 MEMORY = "memory, MiB"
 DISK = "disk, MiB"
@@ -15,11 +16,6 @@ FILES = "open files"
 
 def process_status(pid: int, field: str) -> str:
     return Path(f"/proc/{pid}/status").read_text().split(f"\n{field}:")[1].split()[0]
-
-
-def processor_seconds(pid: int) -> float:
-    user, system = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
-    return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
 
 
 def steal_seconds() -> float:
@@ -40,10 +36,7 @@ def allocated_mib(directory: Path) -> float:
 
 async def holders(cluster: Cluster, node: int) -> dict[str, float]:
     """The node's own figures that explain its memory."""
-    reader, writer = await asyncio.open_connection(HOST, cluster.ports[node]["http"])
-    writer.write(f"GET /metrics HTTP/1.0\r\nHost: {HOST}\r\n\r\n".encode())
-    metrics = (await reader.read()).decode()
-    writer.close()
+    metrics = await asyncio.to_thread(http_get, cluster.ports[node]["http"], "/metrics")
     parts = re.findall(r'^dynamo_memory_used_bytes{part="(\w+)"} (\S+)', metrics, re.MULTILINE)
     counts = re.findall(r"^dynamo_(keys|rows) (\S+)", metrics, re.MULTILINE)
     return {f"{part}, MiB": float(used) / 2**20 for part, used in parts} | {name: float(n) for name, n in counts}

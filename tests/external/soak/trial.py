@@ -3,19 +3,16 @@
 import argparse
 import asyncio
 import json
-import os
 import shutil
 import signal
-import subprocess
 import tempfile
-import tomllib
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import NamedTuple
 
-from nodes import PATIENCE, Cluster, ErrorReply
+from nodes import Cluster
+from support.launcher import NodeEnded, program_under_test
+from support.resp import ErrorReply
 
-ROOT = Path(__file__).resolve().parents[3]
 NODES = 5
 # The shortest grace beside the default deadline. With the default of an hour, no trial would collect a tombstone.
 SHORT_GRACE = 'tombstone_grace = "80s"'
@@ -42,41 +39,23 @@ def options(description: str | None) -> argparse.ArgumentParser:
     parser.add_argument("--replication", choices=["quorum", "chain"], default="quorum")
     parser.add_argument("--rate", type=positive, help="requests per second, instead of half the measured capacity")
     parser.add_argument("--runs", type=positive, default=10, help="workflow runs per second; default: 10")
-    parser.add_argument("--first-port", type=positive, default=21000, help="use the first 20 free ports from here")
+    parser.add_argument("--first-port", type=positive, default=21000, help="the first port to try")
     parser.add_argument("--keep", action="store_true", help="keep the samples, logs and data after a success too")
     return parser
 
 
-async def dynamo(cluster: Cluster, *arguments: str) -> str:
-    """Runs a subcommand that must succeed, and returns its output."""
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("DYNAMO_")}
-    command = [str(cluster.dynamo), *arguments]
-    process = await asyncio.create_subprocess_exec(
-        *command, cwd=cluster.folder, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
-    )
-    try:
-        output, _ = await asyncio.wait_for(process.communicate(), 2 * PATIENCE)
-    finally:
-        if process.returncode is None:
-            process.kill()
-    require(process.returncode == 0, f"dynamo {' '.join(arguments)}: {output.decode()}")
-    return output.decode()
-
-
 def require_running(cluster: Cluster) -> None:
-    for node, process in cluster.processes.items():
-        require(process.poll() is None, f"node {node} has exited by itself, with status {process.returncode}")
+    for node in cluster.processes:
+        cluster.require_running(node)
 
 
 async def until_in_sync(cluster: Cluster) -> None:
-    require_running(cluster)
-    await dynamo(cluster, "status", "--wait", f"{PATIENCE}s")
+    await asyncio.to_thread(cluster.wait_until_in_sync)
 
 
 async def found(cluster: Cluster, replication: str, *overrides: str) -> None:
     """Starts a cluster with the placement and the key groups of `dynamo init`. Other settings have their defaults."""
-    await dynamo(cluster, "init")
-    lines = (cluster.folder / "cluster.toml").read_text().splitlines()
+    lines = cluster.init().splitlines()
     settings = [line for line in lines if line.startswith(("placement =", "groups ="))]
     require(len(settings) == 2, "`dynamo init` wrote no placement or no key groups")
     await cluster.found("\n".join([f'replication = "{replication}"', *settings, *overrides]), [""] * NODES)
@@ -98,18 +77,6 @@ async def has_entities(program: Path, first_port: int) -> bool:
     return True
 
 
-class Formats(NamedTuple):
-    # `DataFormat::directory` of the format that a program needs to open the node's directory.
-    directory: int
-    # `DataFormat::wire` of the newest format that the node has enabled.
-    enabled: int
-
-
-def formats(cluster: Cluster, node: int) -> Formats:
-    identity = tomllib.loads((cluster.folder / f"data/{node}/identity.toml").read_text())
-    return Formats(identity["format"], identity["contents"])
-
-
 def record(cluster: Cluster, **sample: object) -> None:
     with (cluster.folder / "samples.jsonl").open("a") as file:
         print(json.dumps(sample), file=file)
@@ -118,7 +85,7 @@ def record(cluster: Cluster, **sample: object) -> None:
 async def play(trial: Callable[[Cluster, argparse.Namespace], Awaitable[None]], arguments: argparse.Namespace) -> int:
     if task := asyncio.current_task():
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-    program = Path(os.environ.get("DYNAMO", ROOT / "target/dist/examples/server")).resolve()
+    program = program_under_test("target/dist/examples/server")
     if not program.is_file():
         print(f"{program} does not exist: run `.ci/run dist`, or set DYNAMO")
         return 2
@@ -127,7 +94,7 @@ async def play(trial: Callable[[Cluster, argparse.Namespace], Awaitable[None]], 
     try:
         await trial(cluster, arguments)
         require_running(cluster)
-    except Failure as failure:
+    except (Failure, NodeEnded) as failure:
         print(f"FAILED: {failure}")
         return 1
     finally:

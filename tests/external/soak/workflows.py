@@ -6,10 +6,12 @@ import json
 import random
 import time
 from collections import defaultdict
+from dataclasses import dataclass, field
 from typing import Any
 
 from entities import RETRY_PAUSE, call, reply
-from nodes import PATIENCE, Cluster
+from nodes import Cluster
+from support.launcher import PATIENCE
 from trial import Failure, require
 
 DEPOTS = 16
@@ -18,6 +20,14 @@ PACKING_SECONDS = 1
 RETENTION_SECONDS = 120
 # The time that the timer of an expiry may lose to faults.
 EXPIRY_SECONDS = 30
+
+
+@dataclass
+class Parcel:
+    key: str
+    depot: str
+    # The weights are so diverse that a lost and a doubled one do not cancel out.
+    grams: int = field(default_factory=lambda: random.randrange(1, 1 << 40))
 
 
 class Depot:
@@ -37,13 +47,15 @@ class Shipments:
         # The time at which each run was seen to have ended.
         self.ended: dict[str, float] = {}
         self.open: set[asyncio.Task[None]] = set()
+        # The runs that `exchange_held` has started, and not signalled.
+        self.held: list[Parcel] = []
         self.starter = asyncio.create_task(self.offer(rate))
 
     async def offer(self, rate: float) -> None:
         began = time.monotonic()
         for serial in itertools.count():
             await asyncio.sleep(began + serial / rate - time.monotonic())
-            self.open.add(asyncio.create_task(self.ship(str(serial), f"depot-{serial % DEPOTS}")))
+            self.open.add(asyncio.create_task(self.ship(Parcel(str(serial), f"depot-{serial % DEPOTS}"))))
 
     async def send(self, key: str, message: str, body: object) -> Any:
         return json.loads(await reply(self.cluster, f"DYNAMO CALL shipment/{key} {message} '{json.dumps(body)}'"))
@@ -56,20 +68,35 @@ class Shipments:
         require(run["status"] == "completed", f"shipment/{key} has not completed: {run}")
         return json.loads(run["output"])
 
-    async def ship(self, key: str, depot: str) -> None:
-        # The weights are so diverse that a lost and a doubled one do not cancel out.
-        grams = random.randrange(1, 1 << 40)
-        await self.send(key, "Start", depot)
+    async def start(self, parcel: Parcel) -> None:
+        await self.send(parcel.key, "Start", parcel.depot)
+
+    async def weigh(self, parcel: Parcel) -> None:
+        # The run ignores a repeated signal. An idempotency key would keep the run's key for an hour.
+        await self.send(parcel.key, "Signal", {"name": "weighed", "json": str(parcel.grams)})
+
+    async def collect(self, parcel: Parcel) -> None:
+        await asyncio.sleep(PACKING_SECONDS)
+        number, invoice = await self.output(parcel.key)
+        expected = f"parcel {number} of shipment {parcel.key}: {parcel.grams} g"
+        require(invoice == expected, f"shipment/{parcel.key} has returned {invoice}")
+        self.depots[parcel.depot].numbers.append(number)
+        self.depots[parcel.depot].grams += parcel.grams
+        self.ended[parcel.key] = time.monotonic()
+
+    async def ship(self, parcel: Parcel) -> None:
+        await self.start(parcel)
         # About half of the signals arrive before their step.
         await asyncio.sleep(random.uniform(0, 2 * PACKING_SECONDS))
-        # The run ignores a repeated signal. An idempotency key would keep the run's key for an hour.
-        await self.send(key, "Signal", {"name": "weighed", "json": str(grams)})
-        await asyncio.sleep(PACKING_SECONDS)
-        number, invoice = await self.output(key)
-        require(invoice == f"parcel {number} of shipment {key}: {grams} g", f"shipment/{key} has returned {invoice}")
-        self.depots[depot].numbers.append(number)
-        self.depots[depot].grams += grams
-        self.ended[key] = time.monotonic()
+        await self.weigh(parcel)
+        await self.collect(parcel)
+
+    async def exchange_held(self, name: str, runs: int) -> None:
+        """Signals the held runs, and starts others that stay open until the next call. Both then have a job to run."""
+        released = self.held
+        self.held = [Parcel(f"{name}-{index}", f"depot-{index % DEPOTS}") for index in range(runs)]
+        await asyncio.gather(*map(self.start, self.held), *map(self.weigh, released))
+        self.open |= {asyncio.create_task(self.collect(parcel)) for parcel in released}
 
     def audit(self) -> None:
         """Raises the failure of any run so far."""
@@ -110,7 +137,7 @@ class Shipments:
     async def control(self) -> None:
         """The negative control: doubles an ask, loses a send, and loses an acknowledged run."""
         await call(self.cluster, "control/parcels", "Add 1 ID extra")
-        await self.ship("control", "control")
+        await self.ship(Parcel("control", "control"))
         while not await call(self.cluster, "control/grams", "Add 0"):
             await asyncio.sleep(RETRY_PAUSE)
         await reply(self.cluster, "DEL counter/control/grams shipment/control")
@@ -123,6 +150,7 @@ class Shipments:
 
     async def finish(self) -> None:
         self.starter.cancel()
+        await self.exchange_held("last", runs=0)
         await asyncio.gather(*self.open)
         require(self.ended, "no workflow has run")
         await self.check_effects()
