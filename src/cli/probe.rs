@@ -9,6 +9,7 @@ use crate::{
     common::printable::printable_lines,
     config::{Address, Cluster, Node, parse_time, time},
 };
+use axum::http::StatusCode;
 use clap::{Args, ValueEnum};
 use simpledynamo_actors::settings::address::Host;
 use simpledynamo_protocol::ring::NodeId;
@@ -68,14 +69,14 @@ pub(super) async fn run(cluster: &Cluster, arguments: &ProbeArguments) -> Result
         .map_err(|_| silent(format!("timed out after {}", time(arguments.timeout))))?
         .map_err(|error| silent(error.to_string()))?;
     let text = response.body.trim_end();
-    match response.status() {
-        "200" => {
+    match response.status {
+        StatusCode::OK => {
             // A closed output pipe must not change the exit code.
             let _ = out::line(printable_lines(text));
             Ok(())
         }
-        "401" => Err(Failure::new(WRONG_PASSWORD)),
-        "503" => Err(Failure::new(format!("node {id}: {text}"))),
+        StatusCode::UNAUTHORIZED => Err(Failure::new(WRONG_PASSWORD)),
+        StatusCode::SERVICE_UNAVAILABLE => Err(Failure::new(format!("node {id}: {text}"))),
         status => Err(silent(format!("the server there replies with the HTTP status {status}"))),
     }
 }

@@ -6,6 +6,7 @@ use super::{
     status::{self, PolledNode, WRONG_PASSWORD},
 };
 use crate::{client::http::get_via, config::Cluster, http::StatusPage};
+use axum::http::StatusCode;
 use serde::de::DeserializeOwned;
 use simpledynamo_protocol::ring::NodeId;
 use std::{io, time::Duration};
@@ -54,15 +55,14 @@ impl<'a> ViewClient<'a> {
             let why = match timeout(RESPONSE_TIMEOUT, get_via(node, node.http, path, &passwords))
                 .await
             {
-                Ok(Ok(response)) => match response.status() {
-                    "200" => {
+                Ok(Ok(response)) => match response.status {
+                    StatusCode::OK => {
                         return Ok(serde_json::from_str(&response.body).map_err(io::Error::from)?);
                     }
-                    "400" | "403" | "409" => {
+                    StatusCode::BAD_REQUEST | StatusCode::FORBIDDEN | StatusCode::CONFLICT => {
                         return Err(Failure::new(shown(response.body.trim_end())));
                     }
-                    "404" => "its release is too old".to_owned(),
-                    _ => shown(response.body.trim_end()),
+                    _ => response.to_string(),
                 },
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => "no answer in time".to_owned(),

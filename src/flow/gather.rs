@@ -8,8 +8,10 @@ use crate::{
     client::http,
     config::{Cluster, Node, node_dir},
 };
+use axum::http::StatusCode;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use futures::future::join_all;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use simpledynamo_actors::flow::{Span, files};
 use simpledynamo_protocol::record::dedup::OpId;
 use std::{
@@ -69,7 +71,7 @@ impl RecordFilter {
             query.push_str(&format!("&request={request}"));
         }
         if let Some(key) = &self.key {
-            query.push_str(&format!("&key={}", percent(key)));
+            query.push_str(&format!("&key={}", utf8_percent_encode(key, NON_ALPHANUMERIC)));
         }
         query
     }
@@ -102,14 +104,6 @@ impl LineFilter {
 /// Reads a record's time without parsing the other fields.
 fn wall_of(line: &str) -> Option<u64> {
     line.strip_prefix(r#"{"v":1,"wall":"#)?.split_once(',')?.0.parse().ok()
-}
-
-fn percent(text: &str) -> String {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte);
-    let quoted = text.bytes().map(|byte| {
-        if plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") }
-    });
-    quoted.collect()
 }
 
 /// Reads the files of all nodes under `data_dir` into `index`. Directories that this user may not
@@ -269,8 +263,8 @@ pub async fn fetch(node: &Node, query: &str, password: Option<&str>) -> io::Resu
     let response = timeout(RESPONSE_TIMEOUT, request)
         .await
         .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "no answer in time"))??;
-    match response.status() {
-        "200" => Ok(response.body),
+    match response.status {
+        StatusCode::OK => Ok(response.body),
         status => Err(io::Error::other(format!("status {status}: {}", response.body.trim()))),
     }
 }

@@ -115,6 +115,12 @@ fn users_text_stays_text_and_fits() {
 }
 
 #[test]
+fn a_combining_mark_is_drawn_and_takes_no_column() {
+    let draw = |name: &str| text::draw(&diagram(&[span(1, 0, Ask, ("", name), name)]));
+    assert_eq!(draw("cafe\u{301}/1").replace("e\u{301}", "é"), draw("café/1"));
+}
+
+#[test]
 fn stories_follow_causes_whatever_the_order_of_spans() {
     let hop = |id, parent| span(id, parent, Send, ("a/1", "a/1"), "Hop");
     let late_root = Span { began: 90_000, ..hop(20, 0) };

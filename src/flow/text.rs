@@ -20,8 +20,6 @@ const TIME: usize = 10;
 const CELL_MAX: usize = 18;
 /// The most lines of a participant's name.
 const NAME_LINES_MAX: usize = 4;
-/// Fills the second column of a wide character.
-const FILLER: char = '\0';
 
 #[must_use]
 pub fn draw(diagram: &Diagram) -> String {
@@ -77,7 +75,7 @@ impl Canvas {
                 let rest = parts.split_off(NAME_LINES_MAX - 1).concat();
                 parts.push(cut(&rest, columns));
             }
-            lines.resize(lines.len().max(parts.len()), vec![' '; WIDTH]);
+            lines.resize(lines.len().max(parts.len()), empty_line());
             for (line, part) in lines.iter_mut().zip(parts) {
                 put(line, center.saturating_sub(width(&part) / 2), &part);
             }
@@ -86,8 +84,8 @@ impl Canvas {
     }
 
     /// Creates a line that holds only the time, if given, and the lifelines.
-    fn blank(&self, at: Option<u64>) -> Vec<char> {
-        let mut line = vec![' '; WIDTH];
+    fn blank(&self, at: Option<u64>) -> Vec<String> {
+        let mut line = empty_line();
         for center in &self.centers {
             put(&mut line, *center, "│");
         }
@@ -97,9 +95,8 @@ impl Canvas {
         line
     }
 
-    fn push(&mut self, line: &[char]) {
-        let line: String = line.iter().filter(|c| **c != FILLER).collect();
-        self.text.push_str(line.trim_end());
+    fn push(&mut self, line: &[String]) {
+        self.text.push_str(line.concat().trim_end());
         self.text.push('\n');
     }
 
@@ -134,7 +131,7 @@ impl Canvas {
                 }
                 put(&mut line, end, "╳");
                 for center in self.centers.iter().filter(|center| **center != end) {
-                    if line.get(*center) == Some(&' ') {
+                    if line.get(*center).is_some_and(|cell| cell == " ") {
                         put(&mut line, *center, "│");
                     }
                 }
@@ -191,9 +188,22 @@ impl Canvas {
     }
 }
 
-fn put(line: &mut [char], at: usize, text: &str) {
-    let cells = text.chars().flat_map(|c| [c, FILLER].into_iter().take(char_width(c)));
-    for (slot, shown) in line.iter_mut().skip(at).zip(cells) {
-        *slot = shown;
+/// One cell for each column. A cell holds a character with its combining marks, or is empty after
+/// a wide character.
+fn empty_line() -> Vec<String> {
+    vec![" ".to_owned(); WIDTH]
+}
+
+fn put(line: &mut [String], at: usize, text: &str) {
+    let mut cells = Vec::<String>::new();
+    for c in text.chars() {
+        match char_width(c) {
+            0 => cells.last_mut().into_iter().for_each(|cell| cell.push(c)),
+            1 => cells.push(c.into()),
+            _ => cells.extend([c.into(), String::new()]),
+        }
+    }
+    for (slot, cell) in line.iter_mut().skip(at).zip(cells) {
+        *slot = cell;
     }
 }

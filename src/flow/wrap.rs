@@ -1,13 +1,10 @@
 //! Line wrapping and truncation of labels, measured in terminal columns.
 
-/// The columns that `c` takes: two for East Asian characters and emoji.
+use unicode_width::UnicodeWidthChar;
+
+/// The columns that `c` takes. The limit of two lets every character fit into a wrapped line.
 pub(super) fn char_width(c: char) -> usize {
-    let is_wide = matches!(
-        u32::from(c),
-        0x1100..=0x115f | 0x2e80..=0xa4cf | 0xac00..=0xd7a3 | 0xf900..=0xfaff | 0xfe30..=0xfe6f
-            | 0xff00..=0xff60 | 0x1f300..=0x1faff | 0x20000..=0x3fffd
-    );
-    1 + usize::from(is_wide)
+    c.width().unwrap_or(1).min(2)
 }
 
 pub(super) fn width(text: &str) -> usize {

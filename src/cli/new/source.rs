@@ -3,6 +3,7 @@
 
 use super::read_manifest;
 use clap::{Args, builder::NonEmptyStringValueParser};
+use semver::VersionReq;
 use std::{
     env, fmt, fs,
     os::unix::fs::MetadataExt,
@@ -41,15 +42,12 @@ fn url(typed: &str) -> Result<String, &'static str> {
     }
 }
 
+/// Accepts what Cargo accepts in a manifest.
 fn version(typed: &str) -> Result<String, &'static str> {
-    let (numbers, suffix) = typed.split_once('-').unwrap_or((typed, "0"));
-    let is_number = |it: &str| it.parse::<u64>().is_ok_and(|number| number.to_string() == it);
-    let is_word =
-        |it: &str| !it.is_empty() && it.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
-    let is_valid = numbers.split('.').count() <= 3
-        && numbers.split('.').all(is_number)
-        && suffix.split('.').all(is_word);
-    is_valid.then(|| typed.to_owned()).ok_or("write a version such as 0.7.0")
+    match VersionReq::parse(typed) {
+        Ok(_) => Ok(typed.to_owned()),
+        Err(_) => Err("write a version such as 0.7.0"),
+    }
 }
 
 #[derive(Debug, PartialEq)]

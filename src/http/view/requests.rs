@@ -18,10 +18,11 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use futures::future::join_all;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use simpledynamo_actors::flow::{Filter, request_id};
 use simpledynamo_protocol::record::dedup::OpId;
-use std::{fmt::Write, time::Duration};
+use std::time::Duration;
 use tokio::{
     task::{JoinError, spawn_blocking},
     time::timeout,
@@ -130,7 +131,7 @@ pub(super) async fn request(State(state): State<HttpState>, Path(id): Path<Strin
     let mut path = format!("{path}&since={since}&until={until}");
     if filter.key.is_some() {
         path.push_str("&key=");
-        path.push_str(&percent(&summary.key));
+        path.extend(utf8_percent_encode(&summary.key, NON_ALPHANUMERIC));
     }
     let (texts, silent) = gather(&state, &path, || state.node.flow.lines(&filter)).await;
     let (traced, silent) = match trace(texts.clone(), id).await {
@@ -194,19 +195,6 @@ fn read(texts: &[String]) -> TraceIndex {
     index
 }
 
-/// Percent-encodes every byte except letters and digits.
-fn percent(text: &str) -> String {
-    text.bytes().fold(String::new(), |mut out, byte| {
-        if byte.is_ascii_alphanumeric() {
-            out.push(char::from(byte));
-        } else {
-            // Writing to a string does not fail.
-            let _ = write!(out, "%{byte:02X}");
-        }
-        out
-    })
-}
-
 fn forgotten(id: OpId) -> Response {
     let what = format!(
         "no reachable node has request {id} in memory: its records may be in the files, see \
@@ -217,14 +205,4 @@ fn forgotten(id: OpId) -> Response {
 
 fn broken() -> Response {
     (StatusCode::INTERNAL_SERVER_ERROR, "the records could not be merged\n").into_response()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn keys_pass_through_a_query() {
-        assert_eq!(percent("a b&c=%…"), "a%20b%26c%3D%25%E2%80%A6");
-    }
 }
