@@ -9,7 +9,8 @@
 //! format 7, too. Format 8 (9d5aa67) adds chunks and the empty key. Format 9 (f76ca40) adds compact
 //! outboxes and timers. Format 10 (034d40d) adds key groups, and is also that of releases 0.4.0
 //! (34bfe47) and 0.5.0 (1c606e4). Format 11 (ddb216d) adds the tables of entities, and is also
-//! that of release 0.6.0 (fb8c22a). Format 12 (cc77e06) adds idempotency tables.
+//! that of release 0.6.0 (fb8c22a). Format 12 (cc77e06) adds idempotency tables, and is also that of
+//! release 0.7.0 (89226b3).
 //!
 //! `COMMIT/quorum.tar.gz` and `COMMIT/chain.tar.gz` contain a `cluster.toml` and the data
 //! directories, as that release left them. `COMMIT/programs.rs` uses the Rust interface as the
@@ -27,6 +28,8 @@ mod key_groups;
 #[path = "fb8c22a/market.rs"]
 mod market;
 mod multicast;
+#[path = "89226b3/office.rs"]
+mod office;
 mod paths;
 #[path = "1c606e4/programs.rs"]
 mod programs_of_1c606e4;
@@ -44,6 +47,7 @@ mod release_0_3;
 mod release_0_4;
 mod release_0_5;
 mod release_0_6;
+mod release_0_7;
 mod ring_changes;
 mod ring_map;
 #[path = "1c606e4/shop.rs"]
@@ -51,6 +55,8 @@ mod shop;
 #[path = "../support/mod.rs"]
 mod support;
 mod tables;
+#[path = "89226b3/trips.rs"]
+mod trips;
 
 use std::{env, path::Path, process::Command, thread};
 use support::{LocalNodes, NIL, RespConnection, decode, until_some};
