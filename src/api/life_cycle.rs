@@ -34,7 +34,7 @@ pub(crate) struct RunningProgram {
     pub(super) has_code: bool,
 }
 
-/// Older nodes take it for the wake-up of a key that no client can await.
+/// The notice is the wake-up of a key that no client can await.
 fn stop_notice() -> News {
     News { topic: Topic::Written, name: reserved_key("stopping")[..].into(), body: "".into() }
 }

@@ -20,15 +20,14 @@ use simpledynamo_actors::{
     messages::{NodeHandle, ScanPage, errors},
     transaction::{Initiator, Transactions},
 };
-use simpledynamo_data::entity::{fencing::FencingToken, topics};
-use simpledynamo_data::{common::args::Failure, entity::DISABLED};
+use simpledynamo_data::common::args::Failure;
+use simpledynamo_data::entity::fencing::FencingToken;
 use simpledynamo_protocol::{
     command::Context,
     outcome::{CommandError, Outcome},
 };
 use simpledynamo_protocol::{
     command::{Command, Reply},
-    message::DataFormat,
     record::Key,
     ring::NodeId,
 };
@@ -40,7 +39,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// How long the first messages wait until this node serves and has heard from every other node.
+/// How long the first messages wait until this node serves.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long they wait for the quarantine list, without which they would need a dry run.
 const QUARANTINE_WAIT: Duration = Duration::from_secs(1);
@@ -160,12 +159,6 @@ impl RequestServer {
         command: Command,
         fence: Option<&FencingToken>,
     ) -> Outcome<Reply> {
-        if !self.node.peers.all_support(DataFormat::Entities) {
-            return Err(DISABLED.into());
-        }
-        if topics::is_topic(key) && !self.node.peers.all_support(DataFormat::Multicast) {
-            return Err(topics::DISABLED.into());
-        }
         while awaits_quarantine(self.executor.context().entities)
             && self.first_command.get_or_init(Instant::now).elapsed() < QUARANTINE_WAIT
         {

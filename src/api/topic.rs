@@ -175,7 +175,6 @@ impl<M: Serialize + DeserializeOwned> Subscription<M> {
 
 fn is_transient(failed: &Failed) -> bool {
     use FailureKind::{Busy, OutcomeUnknown, Unavailable, UnknownType};
-    // A node that is not upgraded yet does not know the command.
     matches!(failed.kind(), Busy | Unavailable | OutcomeUnknown | UnknownType)
 }
 

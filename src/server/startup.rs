@@ -127,7 +127,7 @@ impl Startup {
         if is_new || (join.is_some() && identity.is_none()) {
             startup.check_join().await?;
         }
-        // The map of epoch 0 would lock older versions out of a ring that has never changed.
+        // A ring that has never changed is that of the configuration, so no map is stored.
         let is_founder = !is_new && startup.cluster.ring().epoch() == 0;
         if is_founder && birth(&startup.cluster) == cluster.cluster_id() {
             return Ok(Startup { cluster: startup.cluster.clone().without_map(), ..startup });

@@ -247,8 +247,6 @@ fn the_catalog_is_hidden_and_survives_restarts_and_restores() {
     };
     check(&nodes);
     IDS.into_iter().for_each(|id| nodes.kill(id));
-    let identity = nodes.read("data/1/identity.toml");
-    assert!(identity.contains("\nformat = 6\n"), "older versions are not locked out: {identity}");
     start(&mut nodes);
     check(&nodes);
 

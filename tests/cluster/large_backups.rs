@@ -94,7 +94,6 @@ fn all_types_survive_restore_import_and_offline_restore() {
     fs::remove_dir_all(nodes.path("data")).unwrap();
     for id in IDS {
         nodes.run(&format!("restore all.rdb --offline --node {id}")).unwrap();
-        assert!(nodes.read(&format!("data/{id}/identity.toml")).contains("format = 4"));
     }
     let nodes = nodes.started();
     assert!(IDS.iter().all(|id| contents(nodes.client_port(id)) == before));

@@ -177,18 +177,10 @@ fn an_invalid_file_stops_only_the_nodes_that_were_started_with_it() {
 }
 
 #[test]
-fn a_rule_names_any_subcommand_once_all_nodes_support_it() {
-    let mut nodes = LocalNodes::configure(&[1, 2], "replicas = 1");
-    nodes.start("1");
-    let mut admin = nodes.connect("1");
-    admin.ok("ACL SETUSER early -dynamo|call");
-    for rules in ["-DYNAMO|delete", "(~a +dynamo|rows)"] {
-        let reply = admin.ask(&format!("ACL SETUSER early {rules}"));
-        assert!(reply.contains("upgrade all nodes"), "{reply}");
-    }
-    nodes.start("2");
-    let rules = "ACL SETUSER app on >secret ~* +@all -dynamo|delete";
-    until("the rule is accepted", || admin.ask(rules) == "+OK");
+fn a_rule_names_any_subcommand() {
+    let nodes = LocalNodes::configure(&[1, 2], "replicas = 1").started();
+    let mut admin = nodes.client("1");
+    admin.ok("ACL SETUSER app on >secret ~* +@all -dynamo|delete");
     let mut user = nodes.client("2");
     user.ok("AUTH app secret");
     assert!(user.ask("DYNAMO DELETE counter/a").starts_with("-NOPERM"));

@@ -65,7 +65,6 @@ async fn quorums_of_ddb216d_keep_their_tables() {
     nodes.run(&format!("restore {} --offline", backup.nodes.path("all.rdb").display())).unwrap();
     let nodes = nodes.started();
     nodes.wait_in_sync();
-    assert!(nodes.read("data/1/identity.toml").contains("format = 11"));
     check_key_browser(&nodes);
     check_load_of_foreign_rows(&nodes);
     let mut client = nodes.client("1");

@@ -10,7 +10,7 @@ use simpledynamo_data::{
     value::{Key, database::Database},
 };
 use simpledynamo_protocol::{
-    message::DataFormat, outcome::Outcome, overload::fair_share::Allowance, record::dedup::OpId,
+    outcome::Outcome, overload::fair_share::Allowance, record::dedup::OpId,
 };
 use std::cell::Cell;
 
@@ -18,11 +18,6 @@ use std::cell::Cell;
 pub trait Caller {
     /// The size limits and the entity types. The executor sets the time.
     fn context(&self) -> Context;
-
-    /// Whether the format was ever enabled in the cluster.
-    fn supports(&self, _: DataFormat) -> bool {
-        true
-    }
 
     /// The size limit of a reply to `MGET`.
     fn reply_bytes_max(&self) -> usize {

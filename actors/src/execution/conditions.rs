@@ -2,7 +2,7 @@
 
 use super::Executor;
 use simpledynamo_data::value::{Key, key_groups::KeyGroups};
-use simpledynamo_protocol::{execution::Conditions, message::DataFormat};
+use simpledynamo_protocol::execution::Conditions;
 
 pub(super) struct NodeConditions<'a> {
     pub(super) executor: &'a Executor,
@@ -11,13 +11,6 @@ pub(super) struct NodeConditions<'a> {
 }
 
 impl Conditions for NodeConditions<'_> {
-    fn supports(&self, format: DataFormat) -> bool {
-        match format {
-            DataFormat::Pages => self.executor.node.is_upgraded(),
-            _ => self.executor.caller.supports(format),
-        }
-    }
-
     fn groups(&self) -> &KeyGroups {
         &self.executor.node.groups
     }
@@ -35,9 +28,7 @@ impl Conditions for NodeConditions<'_> {
     }
 
     fn may_run(&self) -> bool {
-        self.executor.node.may_run()
-            && self.executor.run_pause.is_over()
-            && self.executor.caller.reaches_all_peers()
+        self.executor.run_pause.is_over() && self.executor.caller.reaches_all_peers()
     }
 
     fn batch_limit(&self) -> usize {

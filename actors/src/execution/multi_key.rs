@@ -1,7 +1,6 @@
 //! `MGET`, `EXISTS`, `MSET` and `DEL`.
 //!
-//! A call is atomic if its keys fit into a transaction, and otherwise runs in atomic chunks. Until
-//! every node supports that, a call runs key by key.
+//! A call is atomic if its keys fit into a transaction, and otherwise runs in atomic chunks.
 
 use super::{Executor, guard::is_withdrawn};
 use crate::{

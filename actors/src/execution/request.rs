@@ -12,13 +12,9 @@ use crate::{
 use futures::{FutureExt, future::LocalBoxFuture};
 use simpledynamo_data::{
     operation::Command,
-    value::{
-        Key,
-        database::{Database, is_reserved},
-    },
+    value::{Key, database::is_reserved},
 };
 use simpledynamo_protocol::{
-    message::DataFormat,
     outcome::Outcome,
     overload::admission::{Decision, Demand, Permits},
 };
@@ -60,9 +56,6 @@ impl Executor {
         batch: Option<BatchTrace>,
     ) -> Outcome<Request> {
         errors::check_key(key)?;
-        if Database::of(key).1.is_empty() && !self.caller.supports(DataFormat::Chunks) {
-            return Err(errors::EMPTY_KEY_DISABLED.into());
-        }
         let (reply, completed) = oneshot::channel();
         let execute = Execute { key: key.clone(), command: command.clone(), keep, reply };
         let batch = batch.unwrap_or_default();

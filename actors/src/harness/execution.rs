@@ -67,7 +67,6 @@ pub(super) fn parse(executor: &Executor, args: Vec<Bytes>, seed: u64) -> Option<
     let options = ParseOptions {
         database: Database::ZERO,
         context: executor.context(),
-        supports: &|_| true,
         seed: &|| seed,
         fits_request: true,
         has_events: false,

@@ -1,13 +1,12 @@
-//! Tests that need more than the public interface: older copies of directories, older versions,
+//! Tests that need more than the public interface: older copies of directories, feature gates,
 //! reserved keys and other quorums.
 
-use super::{Cluster, Config, Failure, RingChange, Sim, ms, seed_or};
+use super::{Cluster, Config, Failure, Sim, ms, seed_or};
 use crate::{messages::AskRingProgress, settings::Replication};
 use simpledynamo_protocol::{
     checker::history::Outcome::Reply as Answered,
     command::{Command, Reply},
-    message::status::{Condition, DATA_FORMAT, FORMAT_RING},
-    node::mismatch::NodeLimits,
+    message::status::{Condition, DATA_FORMAT},
     ring::{NodeId, map},
 };
 
@@ -119,58 +118,21 @@ fn a_rolled_back_head_decides_nothing_while_partitioned() -> Result<(), Failure>
 }
 
 #[test]
-fn the_first_ring_map_has_the_data_format_of_the_oldest_node() -> Result<(), Failure> {
-    for data_format in [DATA_FORMAT - 1, DATA_FORMAT] {
-        let mut t = Config::new(1).start();
-        t.advance(ms(2_000))?;
-        // The peer's last report stays in force while it is down.
-        t.crash(OLDER);
-        t.advance(ms(100))?;
-        for id in t.ids().into_iter().filter(|id| *id != OLDER) {
-            t.inside(id, |node| async move {
-                let report =
-                    Condition { data_format, ..Condition::clone(&*node.peers.of(OLDER)?.status) };
-                let limits = NodeLimits::of(&report);
-                Some(node.peers.note(OLDER, report, None, limits))
-            })?;
-        }
-        t.change_ring(RingChange::Rate(1 << 20))?;
-        t.advance(ms(100))?;
-        assert_eq!(t.ring().map().data_format, data_format);
-    }
-    Ok(())
-}
-
-/// An older version may start a request long after its expiry, and only the entry refuses it then.
-#[test]
-fn deduplication_entries_stay_while_a_peer_has_an_older_version() -> Result<(), Failure> {
-    for (data_format, stay) in [(FORMAT_RING - 1, true), (FORMAT_RING, false)] {
-        let mut t = Config { tombstone_grace: ms(8_000), ..Config::new(1) }.start().strict();
-        for node in t.ids() {
-            t.client(node).incr("n")?;
-        }
-        t.advance(ms(2_000))?;
-        let holders = t.holders("n")?;
-        let coordinator = holders[0];
-        let older = t.ids().into_iter().find(|node| !holders.contains(node)).unwrap();
-        // The peer's last report stays in force while it is down.
-        t.crash(older);
-        t.advance(ms(100))?;
-        t.inside(coordinator, |node| async move {
-            let report =
-                Condition { data_format, ..Condition::clone(&*node.peers.of(older)?.status) };
-            let limits = NodeLimits::of(&report);
-            Some(node.peers.note(older, report, None, limits))
-        })?;
-        let table_bytes = |t: &mut Sim| {
-            t.client(coordinator).incr("n")?;
-            t.advance(ms(100))?;
-            Ok::<_, Failure>(t.stored(coordinator, "n").unwrap().dedup.bytes())
-        };
-        let before = table_bytes(&mut t)?;
-        t.advance(ms(25_000))?;
-        assert_eq!(table_bytes(&mut t)? >= before, stay, "format {data_format}");
-    }
+fn a_feature_gate_opens_once_every_node_has_reported_and_stays_open() -> Result<(), Failure> {
+    let mut t = Config::new(1).start();
+    let node = NodeId(5554);
+    let is_open = |t: &Sim| t.nodes[&node].handle().unwrap().peers.all_support(DATA_FORMAT);
+    t.link(OLDER, node).only::<Condition>().drop(1.0);
+    t.restart(node).wipe_disk();
+    t.advance(ms(3_000))?;
+    assert!(!is_open(&t));
+    t.heal_and_settle()?;
+    t.advance(ms(2_000))?;
+    assert!(is_open(&t));
+    t.crash(OLDER);
+    t.restart(node).keep_disk();
+    t.advance(ms(500))?;
+    assert!(is_open(&t));
     Ok(())
 }
 

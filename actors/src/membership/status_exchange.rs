@@ -9,7 +9,6 @@ use crate::{
     settings::Settings,
 };
 use actix::{Context, Handler};
-use simpledynamo_protocol::message::DataFormat;
 use simpledynamo_protocol::{
     message::{
         RpcId,
@@ -25,21 +24,11 @@ pub struct StatusExchange {
     rpc: RpcId,
     peers: PeerStatuses,
     own: NodeLimits,
-    inline_bytes: u64,
     /// Rate limit, so that drifting clocks cannot fill the log.
     differences: LogLimiter,
 }
 
 impl StatusExchange {
-    /// The limits in force. Beside an older node, a value must fit into a record.
-    fn limits(&self) -> NodeLimits {
-        let has_older = self.peers.has_older(DataFormat::Chunks);
-        NodeLimits {
-            value_bytes: if has_older { self.inline_bytes } else { self.own.value_bytes },
-            ..self.own
-        }
-    }
-
     /// `rpc` is the id of the polls. The answers are stored in `peers`.
     #[must_use]
     pub fn new(
@@ -56,14 +45,7 @@ impl StatusExchange {
             tombstone_grace: u64::try_from(grace).unwrap_or(u64::MAX),
         };
         let lines = u32::try_from(2 * settings.peers.len()).unwrap_or(u32::MAX);
-        StatusExchange {
-            inline_bytes: settings.limits.inline_bytes() as u64,
-            clock,
-            rpc,
-            peers,
-            own,
-            differences: LogLimiter::of(lines),
-        }
+        StatusExchange { clock, rpc, peers, own, differences: LogLimiter::of(lines) }
     }
 
     pub(super) fn peers(&self) -> &PeerStatuses {
@@ -86,7 +68,7 @@ impl StatusExchange {
         }
         let trip = (condition.rpc.n, self.clock.steady());
         let clock = ClockOffset::measure(trip, self.clock.now().wall, condition.wall);
-        let mismatches = self.peers.note(from, condition, clock, self.limits());
+        let mismatches = self.peers.note(from, condition, clock, self.own);
         mismatches.iter().for_each(|what| self.differences.warn(|| what.to_owned()));
     }
 }
@@ -132,18 +114,14 @@ impl Membership {
         self.allow_data_format();
     }
 
-    /// Enables the newest value format that every peer can read. The result is durable, so it holds
+    /// Enables the newest data format that every peer can read. The result is durable, so it holds
     /// even if a peer is down at the next start.
     pub(super) fn allow_data_format(&mut self) {
         let peers = self.exchange.peers();
-        let all_support = |version: &u32| self.peers().all(|peer| peers.reads(peer, *version));
-        let Some(version) = (1..=DATA_FORMAT)
-            .rev()
-            .find(all_support)
-            .filter(|version| !peers.all_support(*version))
-        else {
+        let version = peers.reported_format(self.peers());
+        if peers.all_support(version) {
             return;
-        };
+        }
         let noted = self.identity().allow_data_format(version);
         match noted {
             Ok(()) => self.exchange.peers().allow(version),
@@ -154,7 +132,7 @@ impl Membership {
     pub(super) fn send_status(&self, to: NodeId, poll: AskCondition) {
         let (store, incarnation) = (self.own.store, self.own.incarnation);
         let clock = &self.exchange.clock;
-        let own = self.exchange.limits();
+        let own = self.exchange.own;
         let disk = self.deps.space.measure();
         let condition = Condition {
             rpc: poll.rpc,

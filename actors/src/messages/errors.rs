@@ -27,12 +27,6 @@ pub const NOT_ADMITTED: Refusal = Refusal::new(
     "BUSY - not applied: too many requests are waiting at this node, try again",
 );
 
-/// The error for the empty key while a node would neither list it nor recover its transactions.
-#[doc(hidden)]
-pub const EMPTY_KEY_DISABLED: Failure = Failure::Borrowed(
-    "ERR the empty key is disabled until every node has reported a version that supports it: upgrade all nodes",
-);
-
 /// Checks a key's length. `name` is the length that the client sent, `stored` includes the database
 /// prefix, and `most` is the configured limit. Storing an invalid key would be fatal for the node.
 ///

@@ -419,7 +419,6 @@ impl Node {
             replica: self.addresses.replica.clone(),
             bridge: self.bridge.sender(),
             transactions: self.transactions(Initiator::Recovery),
-            peers: self.state.peers.clone(),
         };
         let Settings { mut read_quorum, mut write_quorum, deadline, .. } = self.state.settings;
         let has_chains = self.state.has_chains();

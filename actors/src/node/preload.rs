@@ -69,7 +69,6 @@ impl Preload {
         let Some(node) = self.coordinators.get(&self.ring.range_of(key)) else { return Ok(()) };
         let stamp = Stamp { ballot: Ballot { round: ROUND, node: *node }, version: 1 };
         let mut record = Record::new(stamp, datum.clone(), DedupTable::default());
-        self.parts.identity.require_format(crate::storage::format_for(key, &record))?;
         if datum.root().is_some() {
             // The pages may be too many for one commit, so the record does not carry them.
             record.pages = Some(Arc::new(RecordPages { previous: stamp, new: Vec::new() }));

@@ -109,7 +109,6 @@ impl NodeState {
             store.inner().clone(),
             (page_bytes, incarnation),
             &settings,
-            peers.clone(),
             fatal.clone(),
             metrics.clone(),
         ));
@@ -215,7 +214,6 @@ impl NodeState {
             watched: state.watched,
             feed: state.changes,
             walks: state.walks,
-            identity: state.identity,
         };
         Writer::new(self.protocol()?, state.store, state.settings.durability, state.fatal, deps)
     }

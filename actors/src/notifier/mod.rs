@@ -20,7 +20,7 @@ use simpledynamo_protocol::{
         announcement::Announcement,
         interests::{Interests, JobWorkers, WorkersByName},
     },
-    message::{DataFormat, Message, News, Topic},
+    message::{Message, News, Topic},
     record::{Key, Value},
     ring::{NodeId, Ring},
 };
@@ -96,7 +96,7 @@ impl Notifier {
 
     /// Whether notifications go only to the nodes that need them.
     fn routes_notifications(&self) -> bool {
-        self.ring.is_large() && self.peers.all_read_now(DataFormat::Ring)
+        self.ring.is_large()
     }
 
     /// Tells a peer for which jobs this node has functions.

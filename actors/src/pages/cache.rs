@@ -5,7 +5,7 @@
 use super::uncommitted::UncommittedPages;
 use crate::settings::Settings;
 use crate::{
-    common::{metrics::Metrics, peer_status::PeerStatuses},
+    common::metrics::Metrics,
     storage::{Store, fatal::Fatal},
 };
 use foldhash::quality::FixedState;
@@ -15,7 +15,6 @@ use quick_cache::{
     sync::{Cache, DefaultLifecycle},
 };
 use simpledynamo_protocol::{
-    message::DataFormat,
     pages::{PageName, PageStore, Paging, TreeNode},
     record::{Key, Value},
 };
@@ -56,7 +55,6 @@ pub struct PageCache {
     store: Arc<dyn Store>,
     paging: &'static Paging,
     value_bytes: usize,
-    peers: PeerStatuses,
     fatal: Fatal,
     metrics: Arc<Metrics>,
 }
@@ -68,7 +66,6 @@ impl PageCache {
         store: Arc<dyn Store>,
         (bytes, seed): (usize, u64),
         settings: &Settings,
-        peers: PeerStatuses,
         fatal: Fatal,
         metrics: Arc<Metrics>,
     ) -> PageCache {
@@ -88,7 +85,6 @@ impl PageCache {
             store,
             paging: settings.paging,
             value_bytes,
-            peers,
             fatal,
             metrics,
         }
@@ -129,16 +125,12 @@ impl PageCache {
 }
 
 impl PageStore for PageCache {
-    fn paging(&self) -> Option<&'static Paging> {
-        self.peers.all_read_now(DataFormat::Pages).then_some(self.paging)
-    }
-
-    fn data_format(&self) -> u32 {
-        self.peers.common_format()
+    fn paging(&self) -> &'static Paging {
+        self.paging
     }
 
     fn chunked_bytes_max(&self) -> usize {
-        if self.peers.all_read_now(DataFormat::Chunks) { self.value_bytes } else { 0 }
+        self.value_bytes
     }
 
     fn cached(&self, key: &Key, name: PageName) -> Option<Arc<TreeNode>> {

@@ -32,11 +32,7 @@ impl OpenPages {
     }
 
     pub(super) fn contain(&self, key: &Key) -> bool {
-        self.overlap(key.prefix(), key.prefix())
-    }
-
-    pub(super) fn overlap(&self, from: u64, to: u64) -> bool {
-        let overlaps = |(first, last): &(u64, u64)| *first <= to && from <= *last;
+        let overlaps = |(first, last): &(u64, u64)| (*first..=*last).contains(&key.prefix());
         !is_broken(Rule::CopyKeepsTombstones)
             && self.0.lock().iter().filter_map(Weak::upgrade).any(|open| open.iter().any(overlaps))
     }

@@ -1,8 +1,8 @@
-//! Scan batches: the listings for one node's scan share a message, if that node can read it.
+//! Scan batches: the listings for one node's scan share a message.
 
 use super::PendingAnswer;
 use simpledynamo_protocol::{
-    message::{Listed, RangeLists, RpcId, callers},
+    message::{Listed, RangeLists},
     ring::NodeId,
 };
 use std::collections::BTreeMap;
@@ -14,21 +14,10 @@ const OVERHEAD_BYTES: usize = 48;
 
 #[derive(Default)]
 pub(super) struct ScanBatches {
-    /// The incarnation of each node that has sent a batch. A later one may run an older version.
-    readers: BTreeMap<NodeId, u64>,
     unsent: BTreeMap<NodeId, Vec<Listed>>,
 }
 
 impl ScanBatches {
-    /// Notes that a request has arrived in a batch.
-    pub(super) fn note_reader(&mut self, from: NodeId, rpc: RpcId) {
-        self.readers.insert(from, rpc.incarnation);
-    }
-
-    pub(super) fn accepts(&self, to: NodeId, rpc: RpcId) -> bool {
-        rpc.caller == callers::SCAN && self.readers.get(&to) == Some(&rpc.incarnation)
-    }
-
     pub(super) fn push(&mut self, to: NodeId, listed: Listed) {
         self.unsent.entry(to).or_default().push(listed);
     }

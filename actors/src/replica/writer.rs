@@ -44,16 +44,14 @@ use crate::{
     replica::{change_feed::ChangeQueue, timer_index::TimerIndex, watchers::WatchedKeys},
     settings::Durability,
     storage::{
-        CachedStore, Identity, Store, StoreError,
+        CachedStore, Store, StoreError,
         fatal::Fatal,
-        format_for, format_of_pages,
         space::{DiskStatus, FullDisks},
     },
 };
 use actix::Addr;
 use simpledynamo_data::value::database::is_reserved;
 use simpledynamo_data::value::field_expiry::Expirations;
-use simpledynamo_protocol::message::DataFormat;
 use simpledynamo_protocol::pages::PageStore;
 use simpledynamo_protocol::record::Datum;
 use simpledynamo_protocol::{
@@ -77,7 +75,7 @@ use simpledynamo_protocol::{
     register::sweep::Due,
 };
 use std::{
-    sync::{Arc, Mutex, PoisonError, atomic::Ordering},
+    sync::{Arc, atomic::Ordering},
     thread::JoinHandle,
     time::Duration,
 };
@@ -106,7 +104,6 @@ pub struct WriterDeps {
     pub(crate) watched: WatchedKeys,
     pub(crate) feed: ChangeQueue,
     pub walks: PendingWalks,
-    pub identity: Arc<Mutex<Identity>>,
 }
 
 pub struct Writer {
@@ -144,9 +141,6 @@ pub struct Writer {
     watched: WatchedKeys,
     feed: ChangeQueue,
     walks: PendingWalks,
-    identity: Arc<Mutex<Identity>>,
-    /// The newest format that this writer has required.
-    format: DataFormat,
 }
 
 #[derive(Default)]
@@ -230,8 +224,6 @@ impl Writer {
             watched: deps.watched,
             feed: deps.feed,
             walks: deps.walks,
-            identity: deps.identity,
-            format: DataFormat::Strings,
         };
         writer.publish();
         writer.publish_votes();
@@ -368,7 +360,7 @@ impl Writer {
         let reads = std::mem::take(&mut self.batch.reads);
         for PendingAnswer { to, message, origin, epoch } in reads {
             match self.read(to, message, epoch)? {
-                Some(Message::Listed(listed)) if self.scan_batches.accepts(to, listed.rpc) => {
+                Some(Message::Listed(listed)) if listed.rpc.caller == callers::SCAN => {
                     self.scan_batches.push(to, listed);
                 }
                 Some(message) => self.batch.out.push(PendingAnswer { to, message, origin, epoch }),
@@ -506,7 +498,6 @@ impl Writer {
             Work::Message { from, message: Message::AskLists(AskLists { requests }), .. } => {
                 // Each request takes the path of a single one, so a tail confirms its epoch first.
                 for (request, epoch) in requests {
-                    self.scan_batches.note_reader(from, request.rpc);
                     self.step(Work::Message { from, message: request.into(), cause, epoch })?;
                 }
                 return Ok(());
@@ -588,21 +579,9 @@ impl Writer {
         if let Write::MemberState(range, member) = &write {
             self.changes.info(|| format!("range {range}: the chain is {}", member.config));
         }
-        let mut format = match &write {
-            Write::Put(key, record) => format_for(key, record),
-            Write::Pages(_, PageWrite::Add(pages)) => format_of_pages(pages),
-            Write::Pages(..) => DataFormat::Pages,
-            _ => DataFormat::Strings,
-        };
-        self.batch.overlay.add(write, &self.store, |key, old, new| {
-            format = format.max(DataFormat::Pages);
-            self.walks.replace(key, old, new);
-        })?;
-        if format > self.format {
-            self.identity.lock().unwrap_or_else(PoisonError::into_inner).require_format(format)?;
-            self.format = format;
-        }
-        Ok(())
+        self.batch
+            .overlay
+            .add(write, &self.store, |key, old, new| self.walks.replace(key, old, new))
     }
 
     /// Reports the expirations of a committed batch.
@@ -739,10 +718,7 @@ impl Writer {
             Message::AskList(request) => {
                 let votes = self.admits_listing(from, (request.range, request.rpc), epoch)
                     && self.protocol.votes(request.range, request.rpc);
-                // The sweep of older releases decides by a listing.
-                let is_open = request.rpc.caller == callers::SWEEP
-                    && self.shared.open_pages.overlap(request.from, request.to);
-                let absent_floor = if is_open { 0 } else { self.protocol.absent_floor() };
+                let absent_floor = self.protocol.absent_floor();
                 // Most ranges of a small database have no row, and need no read of the store.
                 if request.rpc.caller == callers::SCAN && self.digests.rows(request.range) == 0 {
                     let (rpc, rows) = (request.rpc, Vec::new());

@@ -3,16 +3,13 @@
 use super::{RingService, RingState};
 use crate::messages::{AskRingProgress, ChangeRing, RingError, RingPlan};
 use actix::{Context, Handler, ResponseFuture};
-use simpledynamo_protocol::{
-    message::DataFormat,
-    ring::{
-        Ring,
-        change::{self, RingChange},
-        driver::{SILENCE_MAX, wait_for_next_map},
-        map::{RingMap, RingNode},
-        progress::RingProgress,
-        report::RingReports,
-    },
+use simpledynamo_protocol::ring::{
+    Ring,
+    change::{self, RingChange},
+    driver::{SILENCE_MAX, wait_for_next_map},
+    map::{RingMap, RingNode},
+    progress::RingProgress,
+    report::RingReports,
 };
 use std::{rc::Rc, time::Duration};
 use tokio::time::Instant;
@@ -59,7 +56,6 @@ impl RingState {
             let plan = RingPlan { has_effect: next.is_some(), progress };
             let Some(mut next) = next else { return Ok(plan) };
             if ring.epoch() == 0 {
-                self.require_upgraded(&ring, &reports)?;
                 self.complete_first_map(&mut next, &change);
             }
             let next = Ring::of(next).map_err(|why| RingError::Refused(why.to_owned()))?;
@@ -88,41 +84,11 @@ impl RingState {
         }
     }
 
-    /// A running node of an older version would silently stop being a replica.
-    fn require_upgraded(&self, ring: &Ring, reports: &RingReports) -> Result<(), RingError> {
-        let (mut older, mut unknown) = (Vec::new(), Vec::new());
-        for node in ring.nodes().filter(|node| !reports.answers.contains_key(node)) {
-            let Some(peer) = self.deps.bridge.identity(node) else { continue };
-            let status = self.deps.peers.of(node).map(|it| it.status);
-            match status.filter(|status| status.incarnation == peer.incarnation) {
-                Some(status) if status.data_format < DataFormat::Ring.wire() => {
-                    older.push(node.to_string())
-                }
-                Some(_) => {}
-                None => unknown.push(node.to_string()),
-            }
-        }
-        if !older.is_empty() {
-            return Err(RingError::Refused(format!(
-                "these nodes run an older version, which cannot change the ring: {}; upgrade them first",
-                older.join(", ")
-            )));
-        }
-        if !unknown.is_empty() {
-            return Err(RingError::Unavailable(format!(
-                "these nodes have not reported their version: {}; try again, or upgrade them if \
-                 they run an older one",
-                unknown.join(", ")
-            )));
-        }
-        Ok(())
-    }
-
     /// Adds what the configuration does not say: the data format, and the founders' stores.
     fn complete_first_map(&self, map: &mut RingMap, change: &RingChange) {
         let identity = self.identity();
         // Each node enables the map's format, and a peer may be older than this node.
-        map.data_format = self.deps.peers.common_format().max(DataFormat::Ring.wire());
+        map.data_format = self.deps.peers.enabled_format();
         for node in &mut map.nodes {
             if node.id == identity.node() {
                 node.store = identity.store();

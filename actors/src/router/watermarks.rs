@@ -5,11 +5,8 @@ use super::Router;
 use crate::broken::{Rule, is_broken};
 use crate::{flow::Cause, settings::Replication};
 use simpledynamo_protocol::{
-    message::{DataFormat, Finished},
-    node::catalog_lease::FAREWELL_MILLIS,
-    ring::NodeId,
-    routing::entry_retention,
-    time::Time,
+    message::Finished, node::catalog_lease::FAREWELL_MILLIS, ring::NodeId,
+    routing::entry_retention, time::Time,
 };
 use std::time::Duration;
 
@@ -47,10 +44,7 @@ impl Router {
         let period =
             entry_retention(self.settings.tombstone_grace) + Duration::from_millis(FAREWELL_MILLIS);
         let period = if is_broken(Rule::EntryOutlivesRequests) { Duration::ZERO } else { period };
-        // An older version may start a request long after its expiry.
-        if self.now.mono.since(self.rotated_at) < period
-            || !self.peers.all_read_now(DataFormat::Ring)
-        {
+        if self.now.mono.since(self.rotated_at) < period {
             return;
         }
         self.rotated_at = self.now.mono;

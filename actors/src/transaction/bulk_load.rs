@@ -5,6 +5,7 @@ use crate::messages::errors::NOT_ADMITTED;
 use simpledynamo_data::operation::Context;
 use simpledynamo_data::{
     common::args::Failure,
+    types::tree::Paging,
     value::{CollectionType, Key},
 };
 use simpledynamo_protocol::outcome::Outcome;
@@ -20,9 +21,6 @@ use tokio::{
 /// A load is abandoned after this long without a step, because the key's writers wait for it.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
-const DISABLED: Failure = Failure::Borrowed(
-    "ERR collections above limits.value_bytes are disabled until every node has reported a version that supports them: upgrade all nodes",
-);
 const ENDED: Failure =
     Failure::Borrowed("BUSY - not applied: the load of the key has ended, begin it again");
 
@@ -61,8 +59,7 @@ impl Transactions {
             kind,
             replace,
             value_bytes_max: if is_entity { value_bytes_max } else { context.largest_value() },
-            paging: context.paging.ok_or(DISABLED)?,
-            may_overflow: context.chunked_bytes_max > 0,
+            paging: context.paging.unwrap_or(&Paging::DEFAULT),
         };
         // A load has few requests in flight, and its later steps must not wait with the key reserved.
         let demand = Demand { keys: 1, is_write: true };

@@ -10,23 +10,18 @@ use super::{
     pages,
     recovery::{Progress, RecoveryEnd},
 };
-use crate::messages::PageDeps;
 use crate::messages::{Completed, Entry, Execute, Submission, Verdict, errors};
 use crate::{
     broken::{Rule, is_broken},
     flow::BatchTrace,
 };
 use futures::{FutureExt, StreamExt, future::join_all, stream::FuturesUnordered};
-use simpledynamo_data::value::database::Database;
 use simpledynamo_data::{
     commands::key_source::uncommitted_version,
     operation::{Command, KeySummary, Reply, TxnReply, TxnStep},
     value::{Key, intent::TxnId},
 };
-use simpledynamo_protocol::{
-    message::{DataFormat, Reason},
-    outcome::CommandError,
-};
+use simpledynamo_protocol::{message::Reason, outcome::CommandError};
 use simpledynamo_protocol::{
     pages::{PageError, PageName, TreeNode},
     time::Now,
@@ -294,7 +289,7 @@ impl Registers for TxnDriver {
         // A reservation may be that of a long script, which has more to lose than a large attempt.
         let keeps_lease = self.long_script.borrow().is_some()
             || (self.lease.is_for_large_transaction() && !txn.is_reservation());
-        if !self.shared.is_upgraded() || keeps_lease {
+        if keeps_lease {
             transaction::resolve(self, txn, primary, blocked).await;
             return;
         }
@@ -353,10 +348,6 @@ impl Registers for TxnDriver {
 
     fn version_in_batch(&self, read: u64, position: usize) -> u64 {
         uncommitted_version(read, if is_broken(Rule::VersionsInBatchDiffer) { 0 } else { position })
-    }
-
-    fn may_inspect(&self) -> bool {
-        self.shared.is_upgraded()
     }
 
     fn coordinates(&self, key: &Key) -> bool {
@@ -436,12 +427,6 @@ impl TxnDriver {
     ) -> KeyAnswer {
         if let Err(text) = errors::check_key(&key) {
             return KeyAnswer::NotApplied(text.into());
-        }
-        let is_disabled = |it: &PageDeps| it.store.data_format() < DataFormat::Chunks.wire();
-        if Database::of(&key).1.is_empty()
-            && self.shared.deps.pages.as_ref().is_some_and(is_disabled)
-        {
-            return KeyAnswer::NotApplied(errors::EMPTY_KEY_DISABLED.into());
         }
         let budget = if self.role.get() == DriverRole::RepeatedCleanup {
             self.shared.repeats.acquire().await.ok()

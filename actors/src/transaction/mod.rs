@@ -64,7 +64,6 @@ use simpledynamo_data::{
     },
 };
 use simpledynamo_protocol::{
-    message::DataFormat,
     outcome::{CommandError, Outcome, Refusal, RefusalCause},
     overload::{admission::Demand, batch_limit::BatchLimit},
     ring::NodeId,
@@ -207,19 +206,9 @@ impl TransactionsInner {
         TxnId(u64::from(self.me.0) << 44 ^ self.began, number | self.initiator as u64)
     }
 
-    /// Enables the data formats that every node can read in a command's context.
+    /// Lets a command store pages and chunks, if the node has a page store.
     pub(crate) fn with_paging(&self, context: Context) -> Context {
-        self.deps.pages.as_ref().map_or(context, |pages| pages.store.enable_formats(context))
-    }
-
-    /// Whether every node has reported data format 3.
-    pub(crate) fn is_upgraded(&self) -> bool {
-        self.deps.pages.as_ref().is_some_and(|pages| pages.store.paging().is_some())
-    }
-
-    /// Whether every node now reads the step of a run.
-    pub(crate) fn may_run(&self) -> bool {
-        self.deps.pages.as_ref().is_some_and(|it| it.store.data_format() >= DataFormat::Runs.wire())
+        self.deps.pages.as_ref().map_or(context, |pages| pages.store.with_paging(context))
     }
 
     /// The deadline of a transaction with this many keys.

@@ -449,7 +449,7 @@ impl TransactionsInner {
                 .min()
                 .unwrap_or(0);
             let (count, is_run) = shared_prefix(&groups);
-            driver.set_run(is_run && self.may_run());
+            driver.set_run(is_run);
             let mut requests: Vec<_> =
                 groups.iter().take(count).flat_map(|(_, it)| it.requests.clone()).collect();
             if self.last_disk_full.get().is_some_and(|at| at.elapsed() < DISK_FULL_FOR) {

@@ -49,10 +49,6 @@ impl Transactions {
     /// A short pause can cost a transaction its lease. A key with a draft is then still written.
     async fn is_being_written(&self, key: &Key) -> bool {
         let driver = || self.0.driver(false, self.0.deadline());
-        // Older nodes know neither drafts nor this step.
-        if self.0.deps.pages.as_ref().is_none_or(|pages| pages.store.paging().is_none()) {
-            return false;
-        }
         let stamp = async || match driver()
             .execute_all(vec![(key.clone(), TxnStep::Inspect.into())])
             .await

@@ -6,13 +6,6 @@
 use super::{DataDir, StoreError, directory};
 use serde::{Deserialize, Serialize};
 use simpledynamo_base::common::open_files::with_reserve_or_wait;
-use simpledynamo_data::value::database::is_reserved;
-use simpledynamo_data::value::{
-    Value,
-    database::Database,
-    page::{PageName, TreeNode},
-};
-use simpledynamo_protocol::message::format::{DataFormat, DirectoryFormat};
 use simpledynamo_protocol::{
     node::{
         founding::Founding,
@@ -20,7 +13,6 @@ use simpledynamo_protocol::{
     },
     ring::{NodeId, Ring},
 };
-use simpledynamo_protocol::{record::Record, register::group_rows::row_format};
 use std::{
     fmt, fs,
     io::{self, Read},
@@ -34,34 +26,9 @@ const HEADING: &str = "# Written by this node at every start. Changed by hand it
 /// The prefix of the second line, which holds the CRC-32 of everything below that line.
 const CHECK: &str = "# check ";
 
-/// The format that a directory must support before it stores `record`.
-pub fn format_for(key: &[u8], record: &Record) -> DataFormat {
-    let has_chunks =
-        record.datum.has_chunks() || format_of_pages(record.new_pages()) == DataFormat::Chunks;
-    let format = if record.datum.has_tables() {
-        let has_keys = record.datum.has_idempotency_tables();
-        if has_keys { DataFormat::IdempotencyTables } else { DataFormat::Tables }
-    } else if record.datum.has_compact_entity() {
-        DataFormat::Multicast
-    } else if has_chunks || Database::of(key).1.is_empty() {
-        DataFormat::Chunks
-    } else if is_reserved(key) {
-        DataFormat::Catalog
-    } else if record.datum.has_extended_entity() {
-        DataFormat::Supervision
-    } else if record.pages.is_some() || record.datum.root().is_some() {
-        DataFormat::Pages
-    } else {
-        DataFormat::Strings
-    };
-    row_format(key, format)
-}
-
-/// The format that a directory must support before it stores these pages.
-pub fn format_of_pages(pages: &[(PageName, Value)]) -> DataFormat {
-    let has_overflow = pages.iter().any(|(_, page)| TreeNode::is_overflow_parent(page));
-    if has_overflow { DataFormat::Chunks } else { DataFormat::Pages }
-}
+/// The directory format that this version writes, and the newest that it opens. A higher number
+/// would lock out the previous release.
+pub(super) const DIRECTORY_FORMAT: u32 = 12;
 
 /// The limit on the bytes read from the file, far above what the largest cluster needs.
 const FILE_BYTES_MAX: u64 = 8 * 1024 * 1024;
@@ -69,7 +36,7 @@ const FILE_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// The content of the file. Its serialized field names must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct IdentityFile {
-    pub(super) format: DirectoryFormat,
+    pub(super) format: u32,
     pub(super) store: Hex,
     pub(super) node: u32,
     pub(super) cluster: Hex,
@@ -392,7 +359,7 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<IdentityFile, StoreError>
     /// The field that all formats share.
     #[derive(Deserialize)]
     struct AnyFormat {
-        format: DirectoryFormat,
+        format: u32,
     }
     let checked = text.strip_prefix(HEADING).and_then(|text| text.strip_prefix(CHECK));
     let (check, body) = checked
@@ -403,10 +370,12 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<IdentityFile, StoreError>
     }
     let unreadable = |e: toml::de::Error| StoreError::corrupt(path, e.message());
     let AnyFormat { format } = toml::from_str(body).map_err(unreadable)?;
-    if format > DataFormat::NEWEST.directory() {
-        return Err(StoreError::TooNew { path: path.into(), format: format.number() });
+    if format > DIRECTORY_FORMAT {
+        return Err(StoreError::TooNew { path: path.into(), format });
     }
-    toml::from_str(body).map_err(unreadable)
+    // Every program saves the file before it writes to the store, and so locks out older releases.
+    let file = toml::from_str(body).map_err(unreadable)?;
+    Ok(IdentityFile { format: DIRECTORY_FORMAT, ..file })
 }
 
 fn random_id() -> Result<u64, StoreError> {

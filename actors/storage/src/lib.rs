@@ -38,6 +38,7 @@ mod identity;
 mod identity_file;
 mod identity_summary;
 mod kept;
+mod legacy;
 mod memtable;
 mod open;
 mod page_row;
@@ -60,7 +61,6 @@ pub use end_mark::MarkState;
 pub use error::{START_BYTES, StoreError};
 pub use identity::{ExpectedIdentity, Identity, boot_id};
 pub use identity_file::{IdentityLocation, MemoryIdentity};
-pub use identity_file::{format_for, format_of_pages};
 pub use identity_summary::IdentitySummary;
 pub use kept::{kept_stores, open_kept};
 pub use open::{NodeStore, StoreOptions};
@@ -228,8 +228,7 @@ pub trait Store: Send + Sync + 'static {
 
     fn chains(&self) -> Result<chain::StoredChains, StoreError>;
 
-    /// Prepares a clean shutdown: makes everything durable, in a form that older releases can read.
-    /// Fails like [`Store::commit`].
+    /// Prepares a clean shutdown: makes everything durable. Fails like [`Store::commit`].
     fn settle(&self) -> Result<(), StoreError> {
         self.commit(&[], Durability::Sync)
     }

@@ -11,14 +11,10 @@
 //! Once the node has voted again, tombstones may have been collected. Their keys then reappear.
 
 use super::{
-    DataDir, EngineStore, IdentityLocation, MarkState, Store, StoreError,
-    identity::record_loss,
-    identity_file::{IdentityFile, format_for, format_of_pages},
-    open::STORE,
-    salvage,
+    DataDir, EngineStore, IdentityLocation, MarkState, Store, StoreError, identity::record_loss,
+    identity_file::IdentityFile, open::STORE, salvage,
 };
 use simpledynamo_base::settings::{Durability, SyncMethod};
-use simpledynamo_protocol::message::DataFormat;
 use simpledynamo_protocol::{
     effect::{PageWrite, Write},
     record::Record,
@@ -103,30 +99,19 @@ impl Restore {
             // other loss.
             let why = self.file.learner.take();
             record_loss(&mut self.file, why.as_deref().unwrap_or("its commit log is truncated"));
-            IdentityLocation::Disk(self.dir.clone()).save(&self.file)?;
         }
+        // This also raises the format of the directory, before it gets any record.
+        IdentityLocation::Disk(self.dir.clone()).save(&self.file)?;
         if let MarkState::At(number) = mark {
             store.skip_commit_numbers(number);
         }
-        let (location, file) = (IdentityLocation::Disk(self.dir.clone()), &mut self.file);
-        // Older versions must refuse the directory before it has data that they cannot read.
-        let require_format = |format: DataFormat| {
-            let before = file.format;
-            file.format = before.max(format.directory());
-            if file.format == before { Ok(()) } else { location.save(file) }
-        };
-        let restored = merge_into(store, &path.join(name), votes, require_format)?;
+        let restored = merge_into(store, &path.join(name), votes)?;
         store.settle()?;
         Ok(restored)
     }
 }
 
-fn merge_into(
-    store: &EngineStore,
-    from: &Path,
-    votes: bool,
-    mut require_format: impl FnMut(DataFormat) -> Result<(), StoreError>,
-) -> Result<Restored, StoreError> {
+fn merge_into(store: &EngineStore, from: &Path, votes: bool) -> Result<Restored, StoreError> {
     let (meta, chains) = (store.meta()?, store.chains()?);
     let wins = |old: &Record, current: Option<&Record>| {
         current.is_none_or(|current| !votes && old.stamp > current.stamp)
@@ -160,11 +145,6 @@ fn merge_into(
             }
             Write::Remove(_) | Write::MemberState(..) | Write::Pages(..) => false,
         };
-        match &write {
-            Write::Put(key, record) if wanted => require_format(format_for(key, record))?,
-            Write::Pages(_, PageWrite::Add(pages)) => require_format(format_of_pages(pages))?,
-            _ => {}
-        }
         batch.extend(wanted.then_some(write));
         if bytes >= BATCH_BYTES {
             bytes = 0;

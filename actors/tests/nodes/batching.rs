@@ -50,7 +50,6 @@ async fn send(executor: &Executor, commands: Vec<Args>) -> Vec<Frame> {
         let options = ParseOptions {
             database: Database::ZERO,
             context: executor.context(),
-            supports: &|_| true,
             seed: &|| 0,
             fits_request: true,
             has_events: false,

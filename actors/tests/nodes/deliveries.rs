@@ -10,11 +10,7 @@ use simpledynamo_actors::{
     harness::{
         Cluster, Config, Failure, Faults, Mix, Rng, Sim,
         events::on,
-        message::{
-            DataFormat,
-            deliveries::{Deliver, Delivered},
-            status::Condition,
-        },
+        message::deliveries::{Deliver, Delivered},
         ms,
         swarm::Case,
     },
@@ -24,7 +20,6 @@ use simpledynamo_data::entity as commands;
 use simpledynamo_protocol::{
     checker::{self, history::Outcome},
     command::{Command, Reply},
-    node::mismatch::NodeLimits,
     record::Key,
     ring::NodeId,
 };
@@ -114,25 +109,6 @@ fn a_delivery_runs_at_the_first_replica_that_knows_the_type() -> Result<(), Fail
         t.heal_and_settle()?;
         t.advance(ms(1_500))?;
     }
-    Ok(())
-}
-
-#[test]
-fn an_older_node_gets_no_request() -> Result<(), Failure> {
-    let mut t = start(Config::new(1));
-    let (home, receiver) = distant_receiver(&mut t)?;
-    let [older, next, _] = t.holders(&key(&receiver))?.try_into().unwrap();
-    t.link(older, home).only::<Condition>().optional().drop(1.0);
-    t.inside(home, |node| async move {
-        let data_format = DataFormat::Tables.wire();
-        let report = Condition { data_format, ..Condition::clone(&*node.peers.of(older)?.status) };
-        let limits = NodeLimits::of(&report);
-        Some(node.peers.note(older, report, None, limits))
-    })?;
-    submit(&mut t, home, "sender", &send(&receiver, Do::Count));
-    until_count(&mut t, &receiver, 1)?;
-    assert_eq!(runner(&t, &receiver), next);
-    assert!(t.events(on::<Deliver>().to(older)).is_empty());
     Ok(())
 }
 

@@ -256,7 +256,7 @@ fn pause_after(
     Ok((times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap(), reports))
 }
 
-/// Release 0.5.0 ignores the reports. The queue is too short for its retries before the fault.
+/// The baseline drops the reports. The queue is too short for its retries before the fault.
 #[test]
 #[ignore = "long tier"]
 fn held_requests_do_not_lengthen_a_failover() -> Result<(), Failure> {

@@ -18,18 +18,16 @@ use simpledynamo_data::{
     frame::Frame,
     operation::{Command, Context, TxnReply, TxnStep},
     value::{
-        Datum, Key, Value,
+        Datum, Key,
         intent::{ANY_VERSION, Intent, TxnId},
     },
 };
 use simpledynamo_protocol::{
     execution::{Body, pipeline::Work},
-    message::DataFormat,
     outcome::Outcome,
-    pages::{PageName, PageStore, Paging, TreeNode},
     ring::{NodeId, Position},
 };
-use std::{cell::Cell, collections::VecDeque, future::poll_fn, rc::Rc, sync::Arc, time::Duration};
+use std::{cell::Cell, collections::VecDeque, future::poll_fn, rc::Rc, time::Duration};
 use tokio::{
     sync::oneshot,
     time::{Instant, sleep, timeout},
@@ -435,42 +433,6 @@ fn five_writes_and_a_read() -> Vec<Body> {
     let mut commands = increments(&keys("k", 5));
     commands.push(Body::OnKey("unwritten".into(), Command::Get));
     commands
-}
-
-/// An empty store in a cluster whose oldest node has this format.
-struct CommonFormat(DataFormat);
-
-impl PageStore for CommonFormat {
-    fn paging(&self) -> Option<&'static Paging> {
-        Some(&Paging::DEFAULT)
-    }
-
-    fn data_format(&self) -> u32 {
-        self.0.wire()
-    }
-
-    fn cached(&self, _: &Key, _: PageName) -> Option<Arc<TreeNode>> {
-        None
-    }
-
-    fn load(&self, _: &Key, _: PageName) -> Option<Arc<TreeNode>> {
-        None
-    }
-
-    fn cache(&self, _: &Key, _: &[(PageName, Value)]) {}
-}
-
-#[test]
-fn a_run_needs_the_data_format_of_every_peer() -> Result<(), Failure> {
-    for (format, expected) in [(DataFormat::Groups, 0), (DataFormat::Runs, 5)] {
-        let (outcomes, steps) = start()?.inside(NODE, move |mut handle| async move {
-            handle.transactions.pages.as_mut()?.store = Arc::new(CommonFormat(format));
-            let (mut connection, steps) = run_connection(&handle, NODE);
-            Some((send(&mut connection, five_writes_and_a_read(), ms(2_000)).await, steps.get()))
-        })?;
-        assert_eq!((outcomes.iter().flatten().count(), steps), (6, expected));
-    }
-    Ok(())
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! `ACL`: inspects and changes users and their permissions.
 //!
-//! Changes go to the catalog. Until every node supports it, they apply to this node only.
+//! Changes go to the catalog, and so apply to all nodes.
 
 use super::{
     Action, Call, Failure, Frame, Spec, args,
@@ -9,8 +9,7 @@ use super::{
 };
 use crate::{execute::acl, state::Shared};
 use simpledynamo_config::users::{MergeTime, User, UserRules, Users};
-use simpledynamo_data::acl::{Categories, Selector, needs_upgrade};
-use simpledynamo_protocol::message::DataFormat;
+use simpledynamo_data::acl::{Categories, Selector};
 use std::{io::ErrorKind, rc::Rc, sync::Arc, time::Duration};
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -69,11 +68,7 @@ fn edit_users(
 ) -> Action {
     let (shared, session) = (Rc::clone(call.shared), call.session.clone());
     detached(async move {
-        let reply = if shared.catalog.is_in_use() {
-            catalog::users::edit(&shared, session.id, edit).await
-        } else {
-            edit(&shared.settings.users).map_err(Into::into)
-        };
+        let reply = catalog::users::edit(&shared, session.id, edit).await;
         if shared.enforce_acl(Some(session.id)) && (!spares_disabled || session.user.rules().is_on)
         {
             session.inbox.close_gracefully();
@@ -84,30 +79,12 @@ fn edit_users(
 
 fn set(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, name, rules @ ..] = call.args else { return Err(call.wrong_arguments()) };
-    // Release 0.7.0 has both this format and the rules.
-    if !call.shared.node.peers.all_read_now(DataFormat::Seniority)
-        && let Some(command) = rules.iter().find_map(|rule| newer_command(rule))
-    {
-        return Err(format!(
-            "ERR a rule cannot name '{command}' until every node has reported a version that supports it: start or upgrade all nodes"
-        )
-        .into());
-    }
     let (name, rules) = (name.to_vec(), owned(rules));
     // A user that has disabled itself keeps this connection, so that it can undo the mistake.
     Ok(edit_users(call, true, move |users| {
         users.set(&name, &rules).map_err(|reason| format!("ERR {reason}"))?;
         Ok(Frame::Ok)
     }))
-}
-
-/// Returns the first command in a rule or selector that an older node would not know.
-fn newer_command(rule: &[u8]) -> Option<String> {
-    let rule = String::from_utf8_lossy(rule).to_lowercase();
-    let is_selector = rule.starts_with('(');
-    let words = rule.split(|it: char| is_selector && it.is_ascii_whitespace());
-    let mut commands = words.filter_map(|it| it.trim_matches(['(', ')']).strip_prefix(['+', '-']));
-    commands.find(|command| needs_upgrade(command)).map(str::to_owned)
 }
 
 fn delete(call: &mut Call<'_>) -> Result<Action, Failure> {
@@ -255,10 +232,7 @@ fn load(call: &mut Call<'_>) -> Result<Action, Failure> {
         shared.read_users_file().await.map_err(|reason| {
             format!("ERR {reason}. WARNING: ACL errors detected, no change to the previously active ACL rules was performed")
         })?;
-        let mut stored = Ok(());
-        if shared.catalog.is_in_use() {
-            stored = catalog::users::load_file(&shared, session.id).await;
-        }
+        let stored = catalog::users::load_file(&shared, session.id).await;
         if shared.enforce_acl(Some(session.id)) {
             session.inbox.close_gracefully();
         }
@@ -266,35 +240,26 @@ fn load(call: &mut Call<'_>) -> Result<Action, Failure> {
     }))
 }
 
-/// Writes the users file. The catalog's users are durable without it, so with a catalog the command
-/// also succeeds if there is no file, or if the node may not write it.
+/// Writes the users file. The catalog's users are durable without it, so the command also succeeds
+/// if there is no file, or if the node may not write it.
 fn save(call: &mut Call<'_>) -> Result<Action, Failure> {
     let shared = Rc::clone(call.shared);
-    let (users, uses_catalog) = (shared.settings.users.clone(), shared.catalog.is_in_use());
+    let users = shared.settings.users.clone();
     let Some(file) = users.file().map(|file| file.display().to_string()) else {
-        return if uses_catalog { reply(Frame::Ok) } else { Err(NO_FILE) };
+        return reply(Frame::Ok);
     };
     Ok(detached(async move {
-        let source = match uses_catalog {
-            true => catalog::users::announce_save(&shared).await?,
-            false => users.clone(),
-        };
+        let source = catalog::users::announce_save(&shared).await?;
         let saved = tokio::task::spawn_blocking(move || users.save(&source)).await;
         if let Err(error) = saved.map_err(|_| NOT_SAVED)? {
             log::warn!("cannot write the users file {file}: {error}");
             let is_read_only =
                 matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem);
-            return if uses_catalog && is_read_only {
-                Ok(Frame::Ok)
-            } else {
-                Err(NOT_SAVED.into())
-            };
+            return if is_read_only { Ok(Frame::Ok) } else { Err(NOT_SAVED.into()) };
         }
-        if uses_catalog {
-            shared.read_users_file().await.map_err(|reason| format!("ERR {reason}"))?;
-            // After a failure, the repair task records the file.
-            let _ = catalog::users::store_local(&shared, MergeTime::Late).await;
-        }
+        shared.read_users_file().await.map_err(|reason| format!("ERR {reason}"))?;
+        // After a failure, the repair task records the file.
+        let _ = catalog::users::store_local(&shared, MergeTime::Late).await;
         Ok(Frame::Ok)
     }))
 }

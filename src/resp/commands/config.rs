@@ -235,7 +235,7 @@ fn set(call: &mut Call<'_>) -> Result<Action, Failure> {
     }
     let shared = Rc::clone(call.shared);
     let stored: Vec<_> = changes.iter().filter_map(ConfigChange::stored).collect();
-    if stored.is_empty() || !shared.catalog.is_in_use() {
+    if stored.is_empty() {
         changes.into_iter().for_each(|change| change.apply(&shared));
         return Ok(Action::Reply(Frame::Ok));
     }

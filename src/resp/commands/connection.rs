@@ -1,12 +1,9 @@
 //! Connection commands: `HELLO`, `AUTH`, `SELECT`, `PING`, `ECHO`, `RESET` and `QUIT`.
 
 use super::{Action, Call, Failure, Frame, REDIS_VERSION, Spec, args, client, pubsub, reply, spec};
-use crate::{
-    execute::UPGRADE_NEEDED,
-    state::{
-        acl_log::{DenialContext, DenialReason},
-        session::Endpoints,
-    },
+use crate::state::{
+    acl_log::{DenialContext, DenialReason},
+    session::Endpoints,
 };
 use simpledynamo_config::users::{DEFAULT, SocketEnds};
 use simpledynamo_data::{frame::Protocol, value::database::Database};
@@ -149,16 +146,6 @@ fn hello(call: &mut Call<'_>) -> Result<Action, Failure> {
 fn select(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, index] = call.args else { return Err(call.wrong_arguments()) };
     let database = Database::parse(index)?;
-    // Older nodes would mistake the keys of other databases for keys of database 0.
-    if database != Database::ZERO
-        && !call
-            .shared
-            .node
-            .peers
-            .all_support(simpledynamo_protocol::message::DataFormat::Collections)
-    {
-        return Err(UPGRADE_NEEDED);
-    }
     call.session.activity.database.set(database);
     reply(Frame::Ok)
 }

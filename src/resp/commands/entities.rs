@@ -7,16 +7,12 @@ use simpledynamo_data::{
     operation::{Command, TypedCommand},
     value::Key,
 };
-use simpledynamo_protocol::{execution::Body, message::DataFormat};
+use simpledynamo_protocol::execution::Body;
 use std::rc::Rc;
 
 /// Returns the action that sends `command` to the entity `name`, with a new span id.
 fn send(call: &Call<'_>, name: &[u8], command: Command) -> Result<Action, Failure> {
-    let node = &call.shared.node;
-    if !node.peers.all_support(DataFormat::Entities) {
-        return Err(entity::DISABLED.into());
-    }
-    let span = node.transactions.spans.new_id(call.session.tracker.keep.get());
+    let span = call.shared.node.transactions.spans.new_id(call.session.tracker.keep.get());
     call.single(name, entity::traced(command, span))
 }
 
@@ -63,10 +59,6 @@ pub(super) fn resume(call: &mut Call<'_>) -> Result<Action, Failure> {
         [_, _, name, option] if args::is(option, "LOCAL") => (name, true),
         _ => return Err(args::SYNTAX),
     };
-    // Older nodes cannot read a paused entity.
-    if !call.shared.node.peers.all_support(DataFormat::Supervision) {
-        return Err(entity::DISABLED.into());
-    }
     let args = entity::pause::command(name);
     if !is_local {
         return call.single(name, Command::Call(TypedCommand::new(&args, 0)));
@@ -122,8 +114,6 @@ pub(super) fn topic(call: &mut Call<'_>) -> Result<Action, Failure> {
     let number = args::text(number).parse().map_err(|_| args::SYNTAX)?;
     if !topics::is_topic(name) {
         return Err("ERR a topic's key is @topic/TYPE/NAME".into());
-    } else if !call.shared.node.peers.all_support(DataFormat::Multicast) {
-        return Err(topics::DISABLED.into());
     }
     let command = match json.first() {
         Some(json) => topics::publish(name, number, json),

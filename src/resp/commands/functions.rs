@@ -18,9 +18,6 @@ use std::{rc::Rc, sync::Arc};
 const GROUP: &str = "scripting";
 const SINCE: &str = "7.0.0";
 const WRITES: &[&str] = &["write", "noscript"];
-const UPGRADE_NEEDED: Failure = Failure::Borrowed(
-    "ERR functions are disabled until every node has reported a version that supports them: start or upgrade all nodes",
-);
 
 pub(super) const COMMANDS: &[Spec] =
     &[spec::container("function", SUBCOMMANDS).about(GROUP, SINCE, "Manages function libraries.")];
@@ -50,9 +47,6 @@ fn edit_libraries(
     codes: Vec<Bytes>,
     edit: impl Fn(&mut Libraries, &[Library]) -> Result<Frame, Failure> + 'static,
 ) -> Result<Action, Failure> {
-    if !call.shared.catalog.is_in_use() {
-        return Err(UPGRADE_NEEDED);
-    }
     let shared = Rc::clone(call.shared);
     Ok(detached(async move {
         let mut new = Vec::new();

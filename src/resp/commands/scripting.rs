@@ -105,7 +105,7 @@ fn load(call: &mut Call<'_>) -> Result<Action, Failure> {
         // A client must be able to run scripts on the keys that have a quorum, even if the catalog
         // has none. Other nodes then reply `NOSCRIPT`, which clients handle.
         let shared = &executor.shared;
-        if !shared.catalog.is_in_use() || scripts::store(shared, &name, &text).await.is_ok() {
+        if scripts::store(shared, &name, &text).await.is_ok() {
             shared.scripts.load(&text);
         } else {
             shared.scripts.cache_eval(&text);
@@ -143,10 +143,6 @@ fn flush(call: &mut Call<'_>) -> Result<Action, Failure> {
         _ => return Err("ERR SCRIPT FLUSH only support SYNC|ASYNC option".into()),
     }
     let shared = Rc::clone(call.shared);
-    if !shared.catalog.is_in_use() {
-        shared.scripts.clear();
-        return Ok(Action::Reply(Frame::Ok));
-    }
     let edit = |catalog: &mut Catalog| {
         catalog.script_generation += 1;
         Ok(Frame::Ok)

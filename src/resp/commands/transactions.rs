@@ -14,7 +14,7 @@ use super::{
 use super::{nested::ServerCommands, script_lookup::ScriptLookup};
 use crate::state::large_arguments::ArgumentMemory;
 use crate::{
-    execute::{KEYS_IN_FLIGHT, UPGRADE_NEEDED, acl},
+    execute::{KEYS_IN_FLIGHT, acl},
     state::{
         Session, Shared,
         transaction::{QueuedCommand, WatchSet},
@@ -26,7 +26,7 @@ use simpledynamo_data::{
     WatchedKey, dispatch::ROLLBACK_ON_ERROR, exec_arguments, shared_exec_arguments,
     value::database::Database,
 };
-use simpledynamo_protocol::{message::DataFormat, transaction::limits::GROUP_BATCH_BYTES_MAX};
+use simpledynamo_protocol::transaction::limits::GROUP_BATCH_BYTES_MAX;
 use std::{rc::Rc, time::Duration};
 
 /// The reply to `EXEC` if a command was refused inside `MULTI`.
@@ -306,10 +306,6 @@ impl WatchSet {
         let budget = &executor.shared.transaction_budget;
         let reserved = budget.reserve(&mut self.reservation.borrow_mut(), bytes);
         reserved.inspect_err(|_| self.drop_keys())?;
-        if !executor.shared.node.peers.all_support(DataFormat::Collections) {
-            self.refused.set(true);
-            return Err(UPGRADE_NEEDED.into());
-        }
         if self.keys.borrow().is_empty() {
             self.since.set(executor.shared.clock.now().steady);
         }

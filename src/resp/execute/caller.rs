@@ -12,10 +12,7 @@ use simpledynamo_data::{
     value::{Key, database::Database},
 };
 use simpledynamo_protocol::{
-    message::{DataFormat, Topic},
-    outcome::Outcome,
-    overload::fair_share::Allowance,
-    record::dedup::OpId,
+    message::Topic, outcome::Outcome, overload::fair_share::Allowance, record::dedup::OpId,
 };
 use std::{cell::Cell, rc::Rc};
 
@@ -32,10 +29,6 @@ pub(crate) fn executor_of(shared: &Rc<Shared>, tracker: &Rc<RequestTracker>) -> 
 impl Caller for RedisCaller {
     fn context(&self) -> Context {
         self.shared.context()
-    }
-
-    fn supports(&self, format: DataFormat) -> bool {
-        self.shared.node.peers.all_support(format)
     }
 
     fn allowance(&self) -> Option<&Cell<Allowance>> {

@@ -11,7 +11,6 @@ mod watch;
 
 pub(super) use caller::executor_of;
 pub(super) use execution::KEYS_IN_FLIGHT;
-pub(super) use simpledynamo_protocol::execution::UPGRADE_NEEDED;
 
 use super::state::{Call, Shared, session::RequestTracker};
 use bytes::Bytes;

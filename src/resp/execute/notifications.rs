@@ -15,7 +15,6 @@ use simpledynamo_data::{
     commands::notifications::KeyspaceEvent,
     value::{Key, database::Database, field_expiry::Expiration},
 };
-use simpledynamo_protocol::message::DataFormat;
 use simpledynamo_protocol::message::Topic;
 use std::time::Duration;
 use tokio::{
@@ -26,16 +25,10 @@ use tokio::{
 /// The longest time for which the first expirations after a start wait for the catalog.
 const FIRST_LEASE_WAIT: Duration = Duration::from_secs(5);
 
-fn reports_as_first_replica(version: &str) -> bool {
-    let mut numbers = version.split('.').map(str::parse::<u32>);
-    matches!((numbers.next(), numbers.next()), (Some(Ok(0)), Some(Ok(..=5))))
-}
-
 impl Shared {
-    /// Whether commands publish keyspace events. That needs transactions, which older nodes lack.
+    /// Whether commands publish keyspace events.
     pub(crate) fn tracks_key_events(&self) -> bool {
         self.notifications.tracks_commands.get()
-            && self.node.peers.all_support(DataFormat::Collections)
     }
 
     /// Applies a new value of `notify-keyspace-events`.
@@ -50,7 +43,7 @@ impl Shared {
     pub(crate) async fn report_expirations(&self, mut expired: Receiver<(Key, Expiration)>) {
         // A node that has just started learns from the catalog which events are wanted.
         let first_lease = async {
-            while self.catalog.is_in_use() && !self.catalog.has_had_lease.get() {
+            while !self.catalog.has_had_lease.get() {
                 self.catalog.want_lease();
                 self.catalog.progressed().await;
             }
@@ -62,25 +55,16 @@ impl Shared {
                     if let Some(first_lease) = first_lease.take() {
                         let _ = timeout(FIRST_LEASE_WAIT, first_lease).await;
                     }
-                    if !self.is_reported_by_older_peer(&key) {
-                        if matches!(expiration, Expiration::Key) {
-                            self.stats.expired.set(self.stats.expired.get() + 1);
-                        }
-                        self.publish_expiration(&key, expiration);
+                    if matches!(expiration, Expiration::Key) {
+                        self.stats.expired.set(self.stats.expired.get() + 1);
                     }
+                    self.publish_expiration(&key, expiration);
                 }
                 // The broadcast buffer has overflowed, and the oldest events are lost.
                 Err(RecvError::Lagged(_)) => {}
                 Err(RecvError::Closed) => return,
             }
         }
-    }
-
-    /// Up to release 0.5.0, a key's first replica publishes the expirations that it stores.
-    fn is_reported_by_older_peer(&self, key: &Key) -> bool {
-        let first = self.ring().locate_client_key(key).replicas.first().copied();
-        let status = first.and_then(|node| self.node.peers.of(node));
-        status.is_some_and(|peer| reports_as_first_replica(&peer.status.version))
     }
 
     fn publish_expiration(&self, key: &Key, expiration: Expiration) {
@@ -113,19 +97,5 @@ impl Shared {
             let channel = format!("__keyevent@{database}__:{name}");
             self.publish(Topic::Channel, channel.as_bytes(), key);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_releases_up_to_0_5_report_as_first_replicas() {
-        let versions = ["0.3.0", "0.5.0", env!("CARGO_PKG_VERSION"), "0.10.1", "1.0.0", ""];
-        assert_eq!(
-            versions.map(reports_as_first_replica),
-            [true, true, false, false, false, false]
-        );
     }
 }

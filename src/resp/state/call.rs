@@ -15,7 +15,6 @@ use simpledynamo_data::{
 };
 use simpledynamo_protocol::{
     execution::{Body, DataCommand, ParseOptions},
-    message::DataFormat,
     outcome::Outcome,
 };
 use std::{borrow::Cow, rc::Rc};
@@ -53,7 +52,6 @@ impl Call<'_> {
     fn key_up_to(&self, bytes: &[u8], max: usize) -> Result<Key, Failure> {
         let stored = self.database().stored(bytes);
         check_length(bytes.len(), stored.len(), max)?;
-        check_enabled(self.shared, bytes)?;
         Ok(Key::from(&*stored))
     }
 
@@ -125,7 +123,6 @@ impl Shared {
         let mut options = ParseOptions {
             database,
             context: self.context(),
-            supports: &|format| self.node.peers.all_support(format),
             seed: &|| self.random(),
             fits_request: self.fits_frame(&args),
             has_events: self.tracks_key_events(),
@@ -145,14 +142,6 @@ impl Shared {
         bytes + limits.key_bytes + ENVELOPE_BYTES <= limits.frame_bytes
             && args.iter().all(is_inline)
     }
-}
-
-/// Fails for the empty key while an older node runs.
-fn check_enabled(shared: &Shared, name: &[u8]) -> Result<(), Failure> {
-    if name.is_empty() && !shared.node.peers.all_support(DataFormat::Chunks) {
-        return Err(simpledynamo_actors::messages::errors::EMPTY_KEY_DISABLED);
-    }
-    Ok(())
 }
 
 /// The result of a command handler, which the connection's pipeline carries out.

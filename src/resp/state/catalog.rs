@@ -9,7 +9,6 @@ use simpledynamo_config::catalog::{
 use simpledynamo_config::users::Users;
 use simpledynamo_data::{common::args::Failure, value::Key};
 use simpledynamo_protocol::{
-    message::DataFormat,
     node::catalog_lease::CatalogLease,
     ring::{NodeId, map::NodeState},
 };
@@ -120,13 +119,6 @@ impl CachedCatalog {
         lease
     }
 
-    /// Whether changes go to the catalog. Until all nodes support it, they apply to this node only.
-    pub(crate) fn is_in_use(&self) -> bool {
-        self.node.peers.all_read_now(DataFormat::Catalog)
-            || self.current.borrow().version > 0
-            || self.lease.borrow().is_behind()
-    }
-
     pub(crate) fn has_lease(&self) -> bool {
         self.lease.borrow().remaining(self.clock.steady()) > 0
     }
@@ -136,7 +128,7 @@ impl CachedCatalog {
         self.current.borrow().users.is_some()
             || self.lease.borrow().knows_of_users()
             || (self.expects_users && !self.has_had_lease.get())
-            || (self.users.file().is_some() && self.is_in_use())
+            || self.users.file().is_some()
     }
 
     /// For how many more milliseconds this node's users count as the cluster's.

@@ -8,7 +8,7 @@ use simpledynamo_protocol::{
         TICK,
         subscriptions::{LogPosition, PeerFilters},
     },
-    message::{ClientQuery, DataFormat},
+    message::ClientQuery,
     ring::NodeId,
 };
 use std::cell::{Cell, RefCell};
@@ -38,7 +38,7 @@ impl Shared {
             // A timeout means that it is time to try the peers again that have not acknowledged.
             let _ = timeout(TICK, filters.growth.notified()).await;
             self.pubsub.compact_log();
-            if self.ring().is_large() && self.node.peers.all_support(DataFormat::Ring) {
+            if self.ring().is_large() {
                 filters.is_sending.set(true);
             }
             let end = log.borrow().end();

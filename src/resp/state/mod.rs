@@ -58,7 +58,6 @@ use simpledynamo_actors::{
 };
 use simpledynamo_config::{tls::TlsPort, users::Users};
 use simpledynamo_data::{common::splitmix, entity::EntityTypes, operation::Context};
-use simpledynamo_protocol::message::DataFormat;
 use simpledynamo_protocol::{
     clients::queries::PeerQueries,
     register::counts::KeyCounts,
@@ -265,8 +264,7 @@ impl Shared {
 
     pub(crate) fn context(&self) -> Context {
         let context = Context::new(self.clock.wall(), self.settings.limits.inline_bytes());
-        let has_chunks = self.node.peers.all_read_now(DataFormat::Chunks);
-        let chunked_bytes_max = if has_chunks { self.settings.limits.value_bytes } else { 0 };
+        let chunked_bytes_max = self.settings.limits.value_bytes;
         Context { entities: self.settings.entities, chunked_bytes_max, ..context }
     }
 

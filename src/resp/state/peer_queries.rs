@@ -130,8 +130,7 @@ impl Shared {
         let pings = self.queries.peers.borrow_mut().tick(&mut ended);
         self.queries.finish(&ended);
         self.tell_peers(pings, ClientQuery::Ping);
-        // A peer that has died, or has restarted with an older version, fails this query instead of
-        // a client's.
+        // A peer that has died fails this query instead of a client's.
         let mut incarnations = self.queries.incarnations.borrow_mut();
         let has_changed = |peer: &NodeId| {
             let now = self.topology.reachable(*peer).map(|peer| peer.status.incarnation);

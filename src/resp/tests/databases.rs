@@ -1,7 +1,7 @@
 //! Numbered databases and their isolation.
 
-use super::{FakeNode, TestClient, TestServer, request, settings, until};
-use simpledynamo_actors::{common::peer_status::PeerStatuses, settings::KEY_BYTES_MAX};
+use super::{TestClient, TestServer, request, settings, until};
+use simpledynamo_actors::settings::KEY_BYTES_MAX;
 use simpledynamo_data::value::database::{Database, PREFIX_BYTES};
 
 /// Starts a server with two clients, in databases 0 and 3.
@@ -53,21 +53,6 @@ async fn a_key_is_in_one_database() {
     assert!(stored("k") && stored("a"), "keys of database 0 have no prefix");
     three.expect("SELECT 0", "+OK\r\n").await;
     three.expect("GET k", "$4\r\nzero\r\n").await;
-}
-
-/// A node of version 0.1.0 would list and flush the keys of all databases as keys of database 0.
-#[actix::test]
-async fn select_is_refused_until_all_nodes_support_databases() {
-    let (mut node, state) = FakeNode::start(super::ring());
-    let peers = PeerStatuses::default();
-    node.peers = peers.clone();
-    let server = TestServer::of(node, state, settings()).await;
-    let mut client = server.connect().await;
-    client.expect("SELECT 0", "+OK\r\n").await;
-    assert!(client.ask("SELECT 1").await.contains("databases 1 to 15 are disabled until"));
-    assert!(client.ask("CLIENT INFO").await.contains(" db=0 "));
-    peers.allow(simpledynamo_protocol::message::DataFormat::Collections);
-    client.expect("SELECT 1", "+OK\r\n").await;
 }
 
 #[actix::test]

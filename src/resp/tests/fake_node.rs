@@ -148,7 +148,6 @@ impl FakeNode {
         };
         let address = Actor::start(node);
         let peers = PeerStatuses::default();
-        peers.allow(simpledynamo_protocol::message::status::DATA_FORMAT);
         let handle = NodeHandle {
             waiting: std::sync::Arc::new(Default::default),
             oldest_jobs: std::sync::Arc::new(Default::default),

@@ -143,7 +143,6 @@ async fn a_group_that_was_not_applied_is_sent_one_by_one() {
     for verdict in [
         Verdict::DiskFull(vec![NodeId(5554)]),
         Verdict::NotApplied(Reason::NoQuorum),
-        // The answer of a coordinator of an older version.
         Verdict::Reply(Reply::Error("ERR the transaction cannot be read".into())),
     ] {
         fail_group(&server, &mut client, "SET k 0\r\nINCR k\r\nGET k\r\nDEL k\r\n", verdict).await;

@@ -68,7 +68,7 @@ async fn pipelined_messages_are_sent_in_order_without_waiting_for_counts() {
         server.reply_count(ask, count);
     }
     assert_eq!([client.reply().await, client.reply().await], [":5\r\n", ":7\r\n"]);
-    // A peer that has never answered may be of an older version.
+    // A peer that has never answered is not awaited.
     assert_eq!([PEER, 5558].map(|node| server.news_for(node)), [0, 2]);
 }
 

@@ -1,13 +1,12 @@
 //! Peer status table: the last status that each peer has reported.
 //!
 //! The membership actor polls every peer once a second and on each new
-//! connection. Peers of older versions never answer, and have no entry.
+//! connection.
 //!
 //! Caveat: an entry stays when its peer goes silent. Check [`PeerStatus::heard`] for its age.
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use simpledynamo_protocol::{
-    message::format::{DataFormat, WireFormat},
     message::status::{ClockOffset, Condition, DATA_FORMAT, Disk},
     node::{
         founding::FoundingTable,
@@ -46,10 +45,8 @@ pub struct PeerStatuses {
     table: Arc<RwLock<BTreeMap<NodeId, PeerStatus>>>,
     /// Whether any peer's last report said that its disk is full.
     any_full: Arc<AtomicBool>,
-    /// The newest value format that every node can read.
+    /// The newest enabled data format.
     data_format: Arc<AtomicU32>,
-    /// By how many formats the oldest peer's last report was behind this version.
-    formats_behind: Arc<AtomicU32>,
     foundings: Arc<Mutex<FoundingTable>>,
     received: Arc<Mutex<BTreeMap<NodeId, u64>>>,
 }
@@ -106,41 +103,30 @@ impl PeerStatuses {
         self.any_full.load(Ordering::Relaxed)
     }
 
-    /// Whether the peer has reported that it can read this format.
+    /// The feature gate: whether every node has reported this data format. An open gate never
+    /// closes, and the nodes open theirs at different times.
     #[must_use]
-    pub fn reads(&self, peer: NodeId, format: impl WireFormat) -> bool {
-        self.table.read().get(&peer).is_some_and(|it| it.status.data_format >= format.wire_number())
+    pub fn all_support(&self, format: u32) -> bool {
+        self.enabled_format() >= format
     }
 
-    /// Whether the format was ever enabled, so that stores may hold such data. This stays true
-    /// after a downgrade. Ask it before a command that must keep working on existing data.
+    /// The newest format that [all nodes support](PeerStatuses::all_support).
     #[must_use]
-    pub fn all_support(&self, format: impl WireFormat) -> bool {
-        self.data_format.load(Ordering::Relaxed) >= format.wire_number()
+    pub fn enabled_format(&self) -> u32 {
+        self.data_format.load(Ordering::Relaxed)
     }
 
-    /// Whether the format is enabled, and no peer has been downgraded. Ask it before a choice
-    /// between a new encoding and an older one that also works.
-    #[must_use]
-    pub fn all_read_now(&self, format: DataFormat) -> bool {
-        self.common_format() >= format.wire()
+    /// Opens the gates up to this format.
+    pub fn allow(&self, format: u32) {
+        self.data_format.fetch_max(format, Ordering::Relaxed);
     }
 
-    /// The wire number of the newest format that [all read now](PeerStatuses::all_read_now).
+    /// The newest format that this node and all `peers` can read. 0 if one of them has not reported.
     #[must_use]
-    pub fn common_format(&self) -> u32 {
-        let reported = DATA_FORMAT - self.formats_behind.load(Ordering::Relaxed);
-        self.data_format.load(Ordering::Relaxed).min(reported)
-    }
-
-    /// Whether a peer's last report says that it cannot read this format.
-    #[must_use]
-    pub fn has_older(&self, format: impl WireFormat) -> bool {
-        DATA_FORMAT - self.formats_behind.load(Ordering::Relaxed) < format.wire_number()
-    }
-
-    pub fn allow(&self, format: impl WireFormat) {
-        self.data_format.fetch_max(format.wire_number(), Ordering::Relaxed);
+    pub fn reported_format(&self, peers: impl IntoIterator<Item = NodeId>) -> u32 {
+        let table = self.table.read();
+        let reported = |peer| table.get(&peer).map_or(0, |it| it.status.data_format);
+        peers.into_iter().map(reported).fold(DATA_FORMAT, u32::min)
     }
 
     #[must_use]
@@ -203,9 +189,6 @@ impl PeerStatuses {
     fn summarize(&self, table: &BTreeMap<NodeId, PeerStatus>) {
         let full = table.values().any(|status| status.status.disk == Disk::Full);
         self.any_full.store(full, Ordering::Relaxed);
-        let oldest = table.values().map(|status| status.status.data_format).min();
-        let behind = oldest.map_or(0, |oldest| DATA_FORMAT.saturating_sub(oldest));
-        self.formats_behind.store(behind, Ordering::Relaxed);
     }
 }
 
@@ -233,6 +216,17 @@ mod tests {
             data_format: DATA_FORMAT,
             version: String::new(),
         }
+    }
+
+    #[test]
+    fn the_reported_format_is_that_of_the_oldest_node() {
+        let peers = PeerStatuses::default();
+        let own = NodeLimits::of(&report(0));
+        for (peer, data_format) in [(2, DATA_FORMAT + 1), (3, DATA_FORMAT - 1)] {
+            peers.note(NodeId(peer), Condition { data_format, ..report(0) }, None, own);
+        }
+        let format_with = |peer| peers.reported_format([NodeId(2), NodeId(peer)]);
+        assert_eq!([2, 3, 4].map(format_with), [DATA_FORMAT, DATA_FORMAT - 1, 0]);
     }
 
     #[test]

@@ -11,7 +11,7 @@ mod selector;
 pub(crate) use access::full_name;
 pub use access::{CommandAccess, KeyAccess, WildcardRead};
 pub use category::Categories;
-pub use names::{is_known, needs_upgrade};
+pub use names::is_known;
 pub use selector::{Denial, RuleError, Selector, has_whitespace};
 
 use crate::common::args::Failure;

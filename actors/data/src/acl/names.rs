@@ -52,7 +52,11 @@ const CONTAINERS: &[(&str, &str)] = &[
     ("command", "count docs getkeys getkeysandflags help info list"),
     ("commandlog", "get help len reset"),
     ("config", "get help resetstat rewrite set"),
-    ("dynamo", "all ask call flow help last local look pipeline ring status watch where"),
+    (
+        "dynamo",
+        "all ask atomic call catalog delete delgroup dump exists flow help inspect last load local look \
+         messages multi pages pipeline publish resume retry ring root rows snapshot status watch where",
+    ),
     ("function", "delete dump flush help kill list load restore stats"),
     ("hotkeys", "get help reset start stop"),
     ("latency", "doctor graph help histogram history latest reset"),
@@ -66,10 +70,6 @@ const CONTAINERS: &[(&str, &str)] = &[
     ("xgroup", "create createconsumer delconsumer destroy help setid"),
     ("xinfo", "consumers groups help stream"),
 ];
-
-/// The subcommands of `DYNAMO` that release 0.6.0 does not know in a rule.
-const NEWER_DYNAMO: &str = "atomic catalog delete delgroup dump exists inspect load messages multi pages publish resume \
-     retry root rows snapshot";
 
 static ALL: LazyLock<BTreeSet<&str>> = LazyLock::new(|| {
     let containers = CONTAINERS.iter().map(|(name, _)| *name);
@@ -89,14 +89,6 @@ pub fn is_known(name: &str) -> bool {
         None => ALL.contains(name),
         Some((command, subcommand)) => {
             subcommands(command).is_some_and(|mut known| known.any(|known| known == subcommand))
-                || needs_upgrade(name)
         }
     }
-}
-
-/// Whether a node of release 0.6.0 would disable a user whose rules have this lowercase name.
-#[must_use]
-pub fn needs_upgrade(name: &str) -> bool {
-    name.strip_prefix("dynamo|")
-        .is_some_and(|subcommand| NEWER_DYNAMO.split_ascii_whitespace().any(|it| it == subcommand))
 }

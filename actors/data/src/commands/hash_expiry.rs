@@ -6,7 +6,7 @@ use super::{
     execution::{CommandResult, Execution, Stop},
     expiry::ExpiryUnit::{self, AtMillis, AtSeconds, Millis, Seconds},
     field_options::{self, ExpiryOption, FieldOptions},
-    hashes::{GROUP, field_expiry_paging, get_fields, read_hash, write_hash},
+    hashes::{GROUP, get_fields, read_hash, write_hash},
     notifications::{EventBuilder, Notify},
     spec::{CommandHandler, CommandSpec, reader, writer},
 };
@@ -78,7 +78,9 @@ impl FieldChange {
             ExpiryOption::Keep => FieldChange::Keep,
             ExpiryOption::Persist => FieldChange::Persist,
             ExpiryOption::At(at) if at <= now => FieldChange::Delete,
-            ExpiryOption::At(at) => FieldChange::Expire(at, field_expiry_paging(exec)?),
+            ExpiryOption::At(at) => {
+                FieldChange::Expire(at, exec.context().paging.unwrap_or(&Paging::DEFAULT))
+            }
         })
     }
 

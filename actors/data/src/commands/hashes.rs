@@ -19,7 +19,7 @@ use crate::{
     operation::{NOT_FINITE, OVERFLOW},
     types::{
         Hash,
-        tree::{Paging, TreeResult, try_count, try_map},
+        tree::{TreeResult, try_count, try_map},
     },
 };
 use bytes::Bytes;
@@ -103,22 +103,11 @@ pub(super) fn write_hash<R>(
     })
 }
 
-/// Fails unless all nodes read paged collections, the only form that stores a field expiry.
-pub(super) fn field_expiry_paging(exec: &Execution) -> Result<&'static Paging, Stop> {
-    const TOO_OLD: &str =
-        "ERR the expiry of hash fields needs a newer data format: upgrade all nodes";
-    Ok(exec.context().paging.ok_or(TOO_OLD)?)
-}
-
-/// Prepares a hash for `RESTORE`: drops its expired fields, and checks that the rest can be stored.
+/// Prepares a hash for `RESTORE`: drops its expired fields.
 pub(super) fn restorable(exec: &Execution, hash: &Hash) -> Result<Hash, Stop> {
     let mut fields = hash.all_with_expiries()?;
     fields.retain(|(_, _, at)| at.is_none_or(|at| at > exec.wall()));
-    let hash = Hash::with_expiries(fields)?;
-    if hash.has_expiries() {
-        field_expiry_paging(exec)?;
-    }
-    Ok(hash)
+    Ok(Hash::with_expiries(fields)?)
 }
 
 fn hset(exec: &mut Execution, args: &[Bytes]) -> CommandResult {

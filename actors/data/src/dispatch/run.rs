@@ -41,7 +41,7 @@ pub(super) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
 ];
 
 /// A key that never votes. The primary key of every run lists it, so that the votes are never a
-/// commit. Only the recovery of an older version sends it a request.
+/// commit.
 #[must_use]
 pub fn nonvoter() -> Key {
     reserved_key("nonvoter")
@@ -98,8 +98,7 @@ impl RunReply {
 }
 
 impl RunStep {
-    /// `wall` is the attempt's clock reading. It takes the place of the call's seed, which is 0 in
-    /// the steps of release 0.5.0. That release also ignores it, and reads the key's own clock.
+    /// `wall` is the attempt's clock reading. It takes the place of the call's seed.
     #[must_use]
     pub fn command(&self, wall: WallMillis) -> Command {
         let encoded = postcard::to_vec(self).unwrap_or_default();
@@ -160,7 +159,7 @@ pub(super) fn apply_step(command: &Command, current: Option<&Datum>, context: Co
         return Applied { next: None, reply: Reply::Error(MALFORMED.to_owned()) };
     };
     let context = match command {
-        Command::Call(call) if call.seed > 0 => Context { wall: call.seed, ..context },
+        Command::Call(call) => Context { wall: call.seed, ..context },
         _ => context,
     };
     let mut locked = LockedKey::new(current, context.version, context.wall);

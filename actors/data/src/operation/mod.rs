@@ -275,10 +275,10 @@ pub struct Context {
     pub version: u64,
     /// The entity types (user-defined actors) that this node can run.
     pub entities: EntityTypes,
-    /// If set, a large collection becomes [`Datum::Paged`] when a command changes it.
+    /// The sizes of pages. `None` without a page store: large collections then stay packed.
     #[doc(hidden)]
     pub paging: Option<&'static Paging>,
-    /// The size limit of a string or element in chunks. 0 until every node reads chunks.
+    /// The size limit of a string or element in chunks. 0 without a page store.
     #[doc(hidden)]
     pub chunked_bytes_max: usize,
     /// The microseconds by which `TIME` is ahead of `wall`: the rest of the clock reading, and one
@@ -310,7 +310,7 @@ impl Context {
         self.value_bytes_max.max(self.chunked_bytes_max)
     }
 
-    /// The sizes of chunks, if every node reads them.
+    /// The sizes of chunks, if they can be stored.
     pub(crate) fn chunking(self) -> Option<&'static Paging> {
         self.paging.filter(|_| self.chunked_bytes_max > 0)
     }

@@ -289,12 +289,6 @@ impl TreeNode {
         page.first().is_some_and(|height| *height > 0)
     }
 
-    /// Whether an encoded page has overflow links.
-    #[must_use]
-    pub fn is_overflow_parent(page: &[u8]) -> bool {
-        page.first() == Some(&OVERFLOW_PARENT)
-    }
-
     pub(super) fn has_overflow(&self) -> bool {
         self.height == 1 && self.links.iter().any(|link| link.overflow.is_some())
     }

@@ -125,9 +125,8 @@ impl Datum {
     }
 
     /// Whether the contents or an intent have a paged string, or a root with overflow links.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn has_chunks(&self) -> bool {
+    #[cfg(test)]
+    pub(crate) fn has_chunks(&self) -> bool {
         match self {
             Datum::Paged { kind, root, .. } => {
                 kind.is_none() || root.trees.iter().any(|tree| tree.has_overflow())

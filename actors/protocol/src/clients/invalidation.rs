@@ -217,8 +217,8 @@ impl Invalidator {
         for feed in self.feeds.values_mut() {
             is_lost |= feed.take_if(|(_, heard)| now - *heard > FEED_SILENT_TICKS).is_some();
         }
-        // A running node without a feed has an older version. Silent nodes that could form a quorum
-        // may be cut off from only this node.
+        // A running node without a feed commits unreported writes. Silent nodes that could form a
+        // quorum may be cut off from only this node.
         let is_incomplete = || {
             let silent: Vec<_> = self.silent().collect();
             let has_majority =

@@ -2,7 +2,7 @@
 //!
 //! A query waits only for *responsive* peers. A peer that leaves queries unanswered for
 //! [`SILENT_TICKS`] ceases to be responsive, so a dead or paused peer delays queries once. It is
-//! pinged until it answers. A peer of an older version skips the pings, and never is responsive.
+//! pinged until it answers.
 
 use crate::{message::QueryId, ring::NodeId};
 use std::collections::{BTreeMap, VecDeque};

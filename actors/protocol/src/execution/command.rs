@@ -1,6 +1,5 @@
 //! Data commands: the input of the planner, with the properties that decide a route.
 
-use crate::message::DataFormat;
 use bytes::Bytes;
 use simpledynamo_data::{
     commands::spec::{CommandHandler, CommandSpec, ReplyShape},
@@ -10,10 +9,6 @@ use simpledynamo_data::{
     value::{Key, Value, database::Database},
 };
 use std::{borrow::Cow, rc::Rc, slice};
-
-pub const UPGRADE_NEEDED: Failure = Failure::Borrowed(
-    "ERR collections, scripts, transactions and databases 1 to 15 are disabled until every node has reported a version that supports them: upgrade all nodes",
-);
 
 type Spec = &'static CommandSpec<CommandHandler>;
 
@@ -68,8 +63,6 @@ pub(super) enum CommandKind {
 pub struct ParseOptions<'a> {
     pub database: Database,
     pub context: Context,
-    /// Whether a format was ever enabled in the cluster.
-    pub supports: &'a dyn Fn(DataFormat) -> bool,
     pub seed: &'a dyn Fn() -> u64,
     /// Whether the arguments fit into a request to a coordinator.
     pub fits_request: bool,
@@ -109,34 +102,27 @@ impl DataCommand {
     /// Parses a call of `spec`.
     ///
     /// # Errors
-    /// The arguments are invalid, or a node is too old for the command.
+    /// The arguments are invalid.
     pub fn parse(
         spec: Spec,
         args: Cow<'_, [Bytes]>,
         options: &ParseOptions<'_>,
     ) -> Result<DataCommand, Failure> {
-        let ParseOptions { database, context, supports, .. } = *options;
+        let ParseOptions { database, context, .. } = *options;
         let has_events = options.has_events && spec.has("write");
-        let has_calls = || supports(DataFormat::Collections);
-        // A coordinator from before chunks cannot report events.
-        let may_forward = options.fits_request
-            && !options.watches_tombstone
-            && (!has_events || context.chunked_bytes_max > 0);
+        let may_forward = options.fits_request && !options.watches_tombstone;
         if let (CommandHandler::Native(parse, shape), Some(name)) = (spec.run, args.get(1))
             && !has_events
-            && (may_forward || !supports(DataFormat::Pages))
+            && may_forward
         {
             let mut command = parse(&args, context)?;
             // The native encoding has only timestamps, but a relative expiry counts from the
             // command's execution, however long it waits.
-            if command.expiry().is_some() && !has_absolute_expiry(spec.name, &args) && has_calls() {
+            if command.expiry().is_some() && !has_absolute_expiry(spec.name, &args) {
                 command = Command::Call(TypedCommand::new(&args, 0));
             }
             let body = Body::OnKey(database.key(name), command);
             return Ok(DataCommand { shape, ..DataCommand::new(body, Some(spec)) });
-        }
-        if !has_calls() {
-            return Err(UPGRADE_NEEDED);
         }
         let keys = spec.stored_keys(&args, database);
         // A coordinator looks up all key names in the database of its key.

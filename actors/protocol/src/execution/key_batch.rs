@@ -2,7 +2,7 @@
 //!
 //! The request is one operation, so it is applied atomically and exactly once. If it was certainly
 //! not applied, its commands take another route, and each gets its own result. That covers a write
-//! that fails, a full disk, large replies, and a coordinator of an older version.
+//! that fails, a full disk, and large replies.
 
 use super::{Body, DataCommand};
 use crate::outcome::{Outcome, UNREADABLE};

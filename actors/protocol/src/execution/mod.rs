@@ -11,6 +11,6 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
-pub use command::{Body, DataCommand, ParseOptions, UPGRADE_NEEDED};
+pub use command::{Body, DataCommand, ParseOptions};
 pub use ordered_reads::read_in_order;
 pub use plan::{Conditions, Route, plan};

@@ -1,10 +1,10 @@
 //! The planner: chooses the route of a client's next commands.
 //!
 //! Every route is linearizable and keeps the order of its commands, so the choice affects only the
-//! cost. The one exception is [`Route::KeyByKey`], which is not atomic.
+//! cost.
 
 use super::{Body, DataCommand, command::CommandKind};
-use crate::{message::DataFormat, transaction::limits::GROUP_BATCH_BYTES_MAX};
+use crate::transaction::limits::GROUP_BATCH_BYTES_MAX;
 use simpledynamo_data::{
     dispatch::run,
     operation::{Command, Condition, Expiry},
@@ -45,7 +45,8 @@ pub enum Route {
     Batch(usize),
     /// A batch whose commands [execute in their votes](crate::transaction::execute_run).
     Run(usize),
-    /// Each key of `MGET`, `EXISTS`, `MSET` or `DEL` is a request of its own.
+    /// Each key of `MGET`, `EXISTS`, `MSET` or `DEL` is a request of its own. That is not atomic,
+    /// so the planner chooses it only for a single key.
     KeyByKey,
 }
 
@@ -65,7 +66,6 @@ impl Route {
 
 /// The state of a node and a client, as far as it decides a route.
 pub trait Conditions {
-    fn supports(&self, format: DataFormat) -> bool;
     fn groups(&self) -> &KeyGroups;
     /// The largest value that a record holds itself.
     fn inline_bytes(&self) -> usize;
@@ -75,7 +75,7 @@ pub trait Conditions {
     fn may_batch_writes(&self) -> bool;
     /// The [most commands](crate::overload::batch_limit) in a batch with writes outside key groups.
     fn batch_limit(&self) -> usize;
-    /// Whether all nodes have `DataFormat::Runs`, and a run is likely to commit.
+    /// Whether a run is likely to commit.
     fn may_run(&self) -> bool {
         false
     }
@@ -93,7 +93,7 @@ pub fn plan(first: &DataCommand, behind: &[&DataCommand], node: &impl Conditions
         Body::OnKey(..) => Route::Single,
         Body::Call { keys, .. } if keys.is_empty() => Route::Local,
         Body::Call { .. } => Route::Batch(1),
-        _ if first.keys().len() < 2 || !node.supports(DataFormat::Pages) => Route::KeyByKey,
+        _ if first.keys().len() < 2 => Route::KeyByKey,
         Body::GetAll(_) | Body::CountAll(_) => Route::Snapshot(1),
         Body::SetAll(..) | Body::DeleteAll(_) => Route::Batch(1),
     }
@@ -109,7 +109,7 @@ fn leading<'a>(
 }
 
 fn shared_route(commands: Commands<'_>, node: &impl Conditions) -> Option<Route> {
-    let key = commands.first().filter(|_| node.supports(DataFormat::Collections))?.single_key();
+    let key = commands.first()?.single_key();
     let on_key = leading(commands, |it| key.is_some() && it.single_key() == key);
     let on_one_key = on_one_key(on_key, node);
     if on_one_key.is_some() && on_key.len() >= SAME_KEY_MIN.min(commands.len()) {
@@ -144,7 +144,7 @@ fn on_one_key(commands: Commands<'_>, node: &impl Conditions) -> Option<Route> {
 /// The batch limit spares the first `calls` commands, which need a transaction anyway.
 fn on_any_keys(commands: Commands<'_>, calls: usize, node: &impl Conditions) -> Option<Route> {
     // A batch that leaves a key group would lock all of it.
-    let first = commands.first().filter(|_| node.supports(DataFormat::Pages))?;
+    let first = commands.first()?;
     let groups = node.groups();
     let group = groups.only_group(first.keys());
     let members = leading(commands, |it| may_share(it) && groups.only_group(it.keys()) == group);

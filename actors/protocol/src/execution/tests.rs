@@ -4,7 +4,7 @@ use super::{
     pipeline::{BEHIND_UNKNOWN, Operation, Pipeline, PipelineMode, Work},
     *,
 };
-use crate::{message::DataFormat, outcome::UNREADABLE};
+use crate::outcome::UNREADABLE;
 use bytes::Bytes;
 use simpledynamo_data::{
     common::splitmix,
@@ -19,9 +19,6 @@ use simpledynamo_data::{
 struct Node(&'static str, KeyGroups);
 
 impl Conditions for Node {
-    fn supports(&self, format: DataFormat) -> bool {
-        self.0 != "old" || format == DataFormat::Collections
-    }
     fn groups(&self) -> &KeyGroups {
         &self.1
     }
@@ -66,8 +63,7 @@ impl Node {
         }
         let options = ParseOptions {
             database: Database::ZERO,
-            context: Context { chunked_bytes_max: 1 << 24, ..Context::new(0, 1 << 20) },
-            supports: &|format| self.supports(format),
+            context: Context::new(0, 1 << 20),
             seed: &|| 0,
             fits_request: self.0 != "large",
             has_events: self.0 == "events",
@@ -118,7 +114,6 @@ fn each_kind_of_pipeline_has_its_route() {
         ("", "3*HLEN k#;HLEN hot", &[Batch(3), Single]),
         ("", "MGET a b", &[Snapshot(1)]),
         ("", "MGET a", &[KeyByKey]),
-        ("old", "DEL a b;5*INCR k#", &[KeyByKey, Single, Single, Single, Single, Single]),
         ("", "DEL a b", &[Batch(1)]),
         ("", "GET a;MULTI b;PING;MULTI c d;MGET e f;DEL g h;EVAL s 1 i", &[Batch(6)]),
         ("events", "5*INCR a", &[Batch(5)]),

@@ -79,7 +79,7 @@ pub struct Listed {
 }
 
 /// A scan's requests to one node for the listings of up to 256 ranges. An unanswered request is
-/// repeated as a single [`AskList`], which older versions also understand.
+/// repeated as a single [`AskList`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct AskLists {
     /// The requests, each with the epoch that is its stamp.

@@ -17,7 +17,6 @@ pub mod deliveries;
 mod display;
 #[doc(hidden)]
 pub mod encoding;
-pub mod format;
 mod leases;
 mod pages;
 mod peers;
@@ -33,7 +32,6 @@ pub use actor::{Actor, callers};
 pub use anti_entropy::*;
 pub use backup::*;
 pub use clients::*;
-pub use format::DataFormat;
 pub use leases::*;
 pub use pages::*;
 pub use peers::*;

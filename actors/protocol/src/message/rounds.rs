@@ -94,8 +94,7 @@ pub struct Query {
 }
 
 impl Query {
-    /// The value of `cached` with which a router asks only for the stamp. No record has this stamp, so
-    /// a replica of an older version returns its record.
+    /// The value of `cached` with which a router asks only for the stamp. No record has this stamp.
     pub const STAMP_ONLY: Stamp = Stamp { ballot: Ballot::ZERO, version: 0 };
 }
 

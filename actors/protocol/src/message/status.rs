@@ -9,10 +9,7 @@
 //! A status may be out of date when it arrives, so safety must not depend on it. The exception is
 //! the steady clock, which never falls behind a time that it has reported.
 
-use crate::{
-    message::{DataFormat, RpcId},
-    time::WallMillis,
-};
+use crate::{message::RpcId, time::WallMillis};
 use serde::{Deserialize, Serialize};
 use std::{fmt, time::Duration};
 
@@ -65,20 +62,9 @@ pub struct Condition {
     pub version: String,
 }
 
-/// The wire number of [`DataFormat::NEWEST`].
-pub const DATA_FORMAT: u32 = DataFormat::NEWEST.wire();
-/// The wire number of [`DataFormat::Collections`].
-pub const FORMAT_COLLECTIONS: u32 = DataFormat::Collections.wire();
-/// The wire number of [`DataFormat::Entities`].
-pub const FORMAT_ENTITIES: u32 = DataFormat::Entities.wire();
-/// The wire number of [`DataFormat::Pages`].
-pub const FORMAT_PAGES: u32 = DataFormat::Pages.wire();
-/// The wire number of [`DataFormat::Supervision`].
-pub const FORMAT_SUPERVISION: u32 = DataFormat::Supervision.wire();
-/// The wire number of [`DataFormat::Catalog`].
-pub const FORMAT_CATALOG: u32 = DataFormat::Catalog.wire();
-/// The wire number of [`DataFormat::Ring`].
-pub const FORMAT_RING: u32 = DataFormat::Ring.wire();
+/// The newest data format that this version reads. Each format includes the earlier ones. Release
+/// 0.7.0 uses all its features only beside nodes that report at least 17.
+pub const DATA_FORMAT: u32 = 17;
 
 /// The state of a node's disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -61,15 +61,6 @@ pub struct CatalogReport {
     silent: BTreeSet<NodeId>,
 }
 
-impl CatalogReport {
-    /// Also decodes the reports of older versions, which lack up to three of the last fields. Those
-    /// versions ignore the fields that they do not know.
-    #[must_use]
-    pub fn decode(bytes: &[u8]) -> Option<CatalogReport> {
-        postcard::from_bytes(&[bytes, &[0, 0, 0]].concat()).ok()
-    }
-}
-
 /// A number that grows with each join and each removal, but not when ranges move. 0 at epoch 0.
 #[must_use]
 pub fn generation_of(ring: &Ring) -> u64 {
@@ -366,11 +357,9 @@ mod tests {
     }
 
     #[test]
-    fn a_report_of_a_version_without_ring_maps_is_decoded() {
-        let report = node(1).report(5, true);
-        let bytes = postcard::to_vec(&report).unwrap();
+    fn the_encoding_of_a_report_is_stable() {
+        let bytes = postcard::to_vec(&node(1).report(5, true)).unwrap();
         assert_eq!(bytes, [1, 0, 1, 0, 0, 0, 5, 0, 0, 0, 0]);
-        assert_eq!(CatalogReport::decode(&bytes[..8]), Some(report));
     }
 
     /// The time at which the copies of version 7 are stored in [`settles`].
@@ -414,14 +403,6 @@ mod tests {
         assert!(!settles(later, |it| CatalogReport { version: 6, ..agree(it) }));
         assert!(!settles(later, |it| CatalogReport { generation: 6, ..agree(it) }));
         assert!(!settles(later, |it| CatalogReport { owes_read: true, ..agree(it) }));
-    }
-
-    #[test]
-    fn the_report_of_an_older_version_takes_no_peer_for_silent() {
-        assert!(!settles(STORED + 1, |third| {
-            let bytes = postcard::to_vec(&report_after(third, &[1, 2])).unwrap();
-            CatalogReport::decode(bytes.strip_suffix(&[2, 4, 5]).unwrap()).unwrap()
-        }));
     }
 
     #[test]

@@ -6,7 +6,6 @@
 use super::{PageName, Paging, TreeNode};
 use crate::{
     command::{Applied, Command, Context, Reply, TxnReply},
-    message::DataFormat,
     record::{Datum, Key, Value, ballot::Stamp},
 };
 use bytes::Bytes;
@@ -35,22 +34,18 @@ const INLINE_MEMORY_BYTES: usize = 4 * 1024 * 1024;
 
 /// A node's pages: a cache in front of its store.
 pub trait PageStore: Send + Sync {
-    /// The sizes of pages, once every node of the cluster can read pages.
-    fn paging(&self) -> Option<&'static Paging>;
-
-    /// The newest data format that every node of the cluster can read.
-    fn data_format(&self) -> u32 {
-        DataFormat::Pages.wire()
-    }
+    /// The sizes of pages.
+    fn paging(&self) -> &'static Paging;
 
     /// See `Context::chunked_bytes_max`.
     fn chunked_bytes_max(&self) -> usize {
         0
     }
 
-    /// Enables the data formats that every node can read in a command's context.
-    fn enable_formats(&self, context: Context) -> Context {
-        Context { paging: self.paging(), chunked_bytes_max: self.chunked_bytes_max(), ..context }
+    /// Lets a command store pages and chunks.
+    fn with_paging(&self, context: Context) -> Context {
+        let paging = Some(self.paging());
+        Context { paging, chunked_bytes_max: self.chunked_bytes_max(), ..context }
     }
 
     fn cached(&self, key: &Key, name: PageName) -> Option<Arc<TreeNode>>;
@@ -168,12 +163,8 @@ impl PageAccess {
         self.0.is_some()
     }
 
-    pub(crate) fn all_nodes_delegate(&self) -> bool {
-        self.0.as_ref().is_some_and(|it| it.data_format() >= DataFormat::Delegation.wire())
-    }
-
     pub(crate) fn paging(&self) -> &'static Paging {
-        self.0.as_ref().and_then(|store| store.paging()).unwrap_or(&Paging::DEFAULT)
+        self.0.as_ref().map_or(&Paging::DEFAULT, |store| store.paging())
     }
 
     /// A source for reading pages again that a command has used.
@@ -214,7 +205,7 @@ impl PageAccess {
         current: Option<&Datum>,
         context: Context,
     ) -> Result<Applied, PageShortage> {
-        let context = store.enable_formats(context);
+        let context = store.with_paging(context);
         let applied = if needs_page_source(key, current) {
             let reader = Rc::new(PageReader::inline(Arc::clone(store)));
             let source: Rc<dyn PageSource> = reader.clone();

@@ -87,7 +87,6 @@ pub fn decode_counts(live: u64, numbers: &[u64]) -> KeyCounts {
     let mut counts = KeyCounts::default();
     let (expiring, numbered) = match numbers {
         [expiring, numbered @ ..] if numbers.len() <= NUMBERS_MAX => (*expiring, numbered),
-        // A 0.1.0 node sends digests instead of this list, and does not count expiring keys.
         _ => (0, &[][..]),
     };
     for [number, live, expiring] in numbered.as_chunks::<3>().0 {

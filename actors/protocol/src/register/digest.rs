@@ -8,7 +8,7 @@
 //! Digests and counts are kept per *cell*: the part of a range that lies in one of the smallest
 //! possible slots. A split never cuts a cell, so it needs no scan of the store. A split ring's
 //! buckets are a fixed grid of 65,536. Until the first split, each range has [`BUCKETS`] equal
-//! buckets instead, as nodes of older versions expect, and uses the grid only if it is large.
+//! buckets instead, and uses the grid only if it is large.
 //!
 //! Caveat: different rows have equal digests with probability 2⁻⁶⁴. That only delays a copy.
 

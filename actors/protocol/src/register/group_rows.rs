@@ -2,7 +2,7 @@
 
 use super::digest::{GroupSize, RowSummary};
 use super::sweep::Due;
-use crate::message::{DataFormat, Row};
+use crate::message::Row;
 use crate::record::{Key, Record};
 use simpledynamo_data::value::intent::{LOCKED_ABSENT, LOCKED_PRESENT};
 use simpledynamo_data::value::key_groups::is_group;
@@ -12,12 +12,6 @@ use std::collections::BTreeSet;
 #[must_use]
 pub fn needs_record(row: &Row) -> bool {
     matches!(row.expires_at, Some(LOCKED_ABSENT | LOCKED_PRESENT)) || is_group(&row.key)
-}
-
-/// The format of a register's row, given that of its record.
-#[inline]
-pub fn row_format(register: &[u8], of_record: DataFormat) -> DataFormat {
-    if is_group(register) { DataFormat::Groups } else { of_record }
 }
 
 /// Whether a write changes the sweep's work. A swept group may have more members with that expiry.

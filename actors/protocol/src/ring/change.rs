@@ -86,7 +86,7 @@ pub fn apply_with_slots(
         return Ok(None);
     }
     if ring.epoch() == 0 {
-        // This fences the nodes of older versions, which know no maps.
+        // This fences the nodes that have no map yet.
         map.ranges.iter_mut().for_each(|range| range.since = 1);
     }
     let before = RingProgress::of(ring.map(), ring, reports, now);

@@ -204,19 +204,12 @@ impl<R: Registers> TxnAttempt<'_, R> {
         let (txn, reserved) =
             self.reserved.clone().unwrap_or_else(|| (self.registers.new_txn_id(), Vec::new()));
         // Each key votes on whether it is unchanged since the read. A tombstone is identified by its
-        // version and deletion time (`fingerprint`), which older nodes refuse. They accept the plain
-        // version, which is safe for a reserved key: reserving has just rewritten it, so its
-        // tombstone cannot be collected soon. A long script may have lost its reservation long ago.
-        let is_fresh = batch.long_script.is_none() || !batch.is_upgraded();
-        let expected = reads.into_iter().map(|(key, read)| {
-            let is_reserved = is_fresh && reserved.binary_search(&key).is_ok();
-            (key, if is_reserved { read.1 } else { state(&read) })
-        });
-        let mut expected: Vec<_> = expected.collect();
+        // version and deletion time (`fingerprint`).
+        let mut expected = Vec::from_iter(reads.into_iter().map(|(key, read)| (key, state(&read))));
         move_to_front(&mut expected, primary);
         match vote(self.registers, txn, &expected, (changes, &self.drafts), &absent).await {
             Ok(keys) => {
-                let mut committed = CommittedTxn::new(txn, keys?, reserved, batch.is_upgraded());
+                let mut committed = CommittedTxn::new(txn, keys?, reserved);
                 committed.is_primary_finished = !absent.keys.is_empty();
                 committed.expirations = expirations;
                 Ok(BatchResult { results, committed: Some(committed) })

@@ -159,11 +159,6 @@ impl<'a> TxnBatch<'a> {
         paging.unwrap_or(&Paging::DEFAULT)
     }
 
-    /// Whether all nodes know the steps and the recovery rules of data format 3.
-    pub(super) fn is_upgraded(&self) -> bool {
-        self.requests.first().is_some_and(|request| request.context.paging.is_some())
-    }
-
     /// The requests, if they can vote without a read. After a refusal, several requests need an
     /// execution to tell which of them fail.
     pub(super) fn blind_requests(&self) -> Option<&'a [Arc<TxnRequest>]> {
@@ -231,12 +226,11 @@ impl<'a> TxnBatch<'a> {
         &mut self,
         registers: &impl Registers,
     ) -> Result<BatchOutput, Refusal> {
-        limits::check(&self.declared(), self.is_upgraded())?;
-        let (keys_max, too_many_keys) = limits::keys_max(self.is_upgraded());
+        limits::check(&self.declared())?;
         let mut reads = Arc::new(self.read(registers, self.keys(), &KeyReads::new()).await?);
         let mut now = registers.now();
         let (mut executions, mut rereads, mut absent_before) = (0, 0, BTreeSet::new());
-        while reads.len() <= READS_FACTOR * keys_max {
+        while reads.len() <= READS_FACTOR * limits::KEYS_MAX {
             let BatchExecution {
                 transactions,
                 used,
@@ -289,7 +283,8 @@ impl<'a> TxnBatch<'a> {
             Arc::make_mut(&mut reads).append(&mut found);
             if results.len() == self.len() {
                 // A read-only attempt needs no votes at all.
-                let is_read_only = changes.is_empty() && used.len() + unloaded.len() <= keys_max;
+                let is_read_only =
+                    changes.is_empty() && used.len() + unloaded.len() <= limits::KEYS_MAX;
                 let reread = if is_read_only { std::mem::take(&mut unloaded) } else { Vec::new() };
                 let read = |key: &Key| Some((key.clone(), reads.get(key)?.clone()));
                 let reads = used.iter().chain(&reread).filter_map(read).collect();
@@ -300,12 +295,12 @@ impl<'a> TxnBatch<'a> {
                 self.truncate(results.len().max(1));
             }
         }
-        Err(too_many_keys)
+        Err(limits::TOO_MANY_KEYS)
     }
 
     /// The number of keys up to which a script may guess.
     fn guess_limit(&self, reads: &KeyReads) -> usize {
-        let (keys_max, _) = limits::keys_max(self.is_upgraded() && self.len() == 1);
+        let keys_max = if self.len() == 1 { limits::KEYS_MAX } else { BATCH_KEYS_MAX };
         let (total, per_key) = GUESSING_BYTES_MAX;
         let is_affordable = reads.len() < GUESSING_READS_FACTOR * keys_max + self.unloaded
             && value_bytes(reads) < total.max(per_key * reads.len());
@@ -357,14 +352,13 @@ impl<'a> TxnBatch<'a> {
         let (mut done, mut size) = (BatchExecution::default(), BatchSize::default());
         while let Some(request) = self.requests.get(done.transactions.len()).cloned() {
             let (position, is_alone) = (done.transactions.len(), self.len() == 1);
-            let may_unload = is_alone && self.is_upgraded();
             let work = TxnWork {
                 request,
                 is_alone,
                 answers: Arc::default(),
                 keys: Arc::clone(&keys),
                 guess_limit,
-                unload_from: if may_unload { registers.large_script_keys() } else { usize::MAX },
+                unload_from: if is_alone { registers.large_script_keys() } else { usize::MAX },
                 may_renew: self.long_script.is_some(),
                 interrupt: None,
                 wall: now.wall,
@@ -430,7 +424,7 @@ impl<'a> TxnBatch<'a> {
         refusal
             .cloned()
             .or_else(|| output.page_error.as_ref().map(|(key, error)| page_failure(key, *error)))
-            .or(limits::check(keys, self.is_upgraded()).err())
+            .or(limits::check(keys).err())
             .or(output.exceeded_steps().then_some(STEP_LIMIT))
     }
 }

@@ -81,7 +81,7 @@ pub(super) async fn attempt(
     {
         return Ok(Err(aborted));
     }
-    let mut committed = CommittedTxn::new(txn, voters, reserved, true);
+    let mut committed = CommittedTxn::new(txn, voters, reserved);
     committed.is_primary_finished = needs_decision;
     Ok(Ok(BatchResult { results, committed: Some(committed) }))
 }

@@ -49,8 +49,6 @@ pub struct LoadTarget {
     /// The size limit of one element, and of an entity's header.
     pub value_bytes_max: usize,
     pub paging: &'static Paging,
-    /// Whether every node reads overflow pages.
-    pub may_overflow: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -143,7 +141,7 @@ async fn load_reserved(
     let writes = BTreeMap::from([(key.clone(), datum)]);
     let (seen, drafts) = ([(key.clone(), version)], [key.clone()].into());
     match vote(registers, txn, &seen, (writes, &drafts), &AbsentKeys::default()).await? {
-        Ok(keys) => Ok(CommittedTxn::new(txn, keys.clone(), keys, false)),
+        Ok(keys) => Ok(CommittedTxn::new(txn, keys.clone(), keys)),
         Err(mut aborted) => {
             Err(aborted.refusals.pop().map_or(INTERRUPTED, |(_, text)| text).into())
         }
@@ -219,10 +217,8 @@ impl<'a> TreeBuilder<'a> {
         let tree = self.trees.last_mut().ok_or("ERR no tree has been started")?;
         // Appending reads only the rightmost path, which stays unsealed.
         tree.splice(tree.len()..tree.len(), elements).map_err(|error| format!("ERR {error}"))?;
-        let mut root = Arc::clone(tree.root());
-        if self.target.may_overflow {
-            root = spill(&root, self.target.paging).map_err(|error| format!("ERR {error}"))?;
-        }
+        let root =
+            spill(tree.root(), self.target.paging).map_err(|error| format!("ERR {error}"))?;
         let root = draft.write_all_but_rightmost(&root).await.map_err(draft_failure)?;
         *tree = Tree::open(&root, &self.pager).with_short_separators(self.separator_bytes);
         Ok(())

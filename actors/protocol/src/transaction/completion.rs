@@ -27,14 +27,13 @@ pub struct CommittedTxn {
 }
 
 impl CommittedTxn {
-    /// `keys` has the primary key and then the others, which are sorted like `reserved`. `may_defer`
-    /// requires that all nodes know `TxnStep::Apply`.
-    pub(super) fn new(txn: TxnId, keys: Vec<Key>, reserved: Vec<Key>, may_defer: bool) -> Self {
+    /// `keys` has the primary key and then the others, which are sorted like `reserved`.
+    pub(super) fn new(txn: TxnId, keys: Vec<Key>, reserved: Vec<Key>) -> Self {
         let primary = keys.first().cloned();
         // A reserved key is contended, and the first round writes it anyway.
-        let (deferred, marked) = keys.into_iter().partition(|key| {
-            may_defer && Some(key) != primary.as_ref() && reserved.binary_search(key).is_err()
-        });
+        let (deferred, marked) = keys
+            .into_iter()
+            .partition(|key| Some(key) != primary.as_ref() && reserved.binary_search(key).is_err());
         CommittedTxn {
             txn,
             marked,

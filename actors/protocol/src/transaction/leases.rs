@@ -40,7 +40,7 @@ const JITTER_TICKS: u32 = 2;
 /// The loss of a zone thus costs only one timeout.
 #[must_use]
 pub fn managers(ring: &Ring) -> Vec<NodeId> {
-    // Older versions may run, and the nodes' files may name different zones.
+    // The nodes' files may name different zones.
     if ring.is_classic() {
         return ring.nodes().collect();
     }
@@ -159,7 +159,7 @@ pub struct NodeLeases {
     timeout: Duration,
     last_id: RpcId,
     own: BTreeMap<RpcId, OwnLease>,
-    /// Nodes that did not answer as the manager. Those of older versions never do.
+    /// Nodes that did not answer as the manager.
     silent: BTreeSet<NodeId>,
     rtts: BTreeMap<NodeId, RttEstimator>,
     queues: KeyQueues<u64>,

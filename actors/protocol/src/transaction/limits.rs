@@ -19,10 +19,6 @@ pub const GROUP_BATCH_BYTES_MAX: usize = 512 * 1024;
 
 pub const TOO_MANY_KEYS: Refusal =
     Refusal::new(RefusalCause::TooLarge, "ERR a transaction has 262144 keys at most");
-const BEFORE_UPGRADE: Refusal = Refusal::new(
-    RefusalCause::TooLarge,
-    "ERR a transaction has 1024 keys at most until every node is upgraded",
-);
 const NAMES_TOO_LONG: Refusal = Refusal::new(
     RefusalCause::TooLarge,
     "ERR a transaction has 1024 keys at most if their names exceed 8 MiB",
@@ -39,22 +35,12 @@ const _: () = assert!(
     "the error texts state the limits"
 );
 
-/// The most keys of a transaction, and the error for more. Nodes before data format 3 would abort a
-/// large transaction while its router is still at work.
-pub(super) fn keys_max(is_upgraded: bool) -> (usize, Refusal) {
-    if is_upgraded { (KEYS_MAX, TOO_MANY_KEYS) } else { (BATCH_KEYS_MAX, BEFORE_UPGRADE) }
-}
-
 /// Checks the distinct keys of a transaction.
-pub(super) fn check<'a>(
-    keys: impl IntoIterator<Item = &'a Key>,
-    is_upgraded: bool,
-) -> Result<(), Refusal> {
+pub(super) fn check<'a>(keys: impl IntoIterator<Item = &'a Key>) -> Result<(), Refusal> {
     let sum = |(count, bytes), key: &Key| (count + 1, bytes + key.len());
-    let ((count, bytes), (max, error)) =
-        (keys.into_iter().fold((0, 0), sum), keys_max(is_upgraded));
-    if count > max {
-        return Err(error);
+    let (count, bytes) = keys.into_iter().fold((0, 0), sum);
+    if count > KEYS_MAX {
+        return Err(TOO_MANY_KEYS);
     }
     if count > BATCH_KEYS_MAX && bytes > NAME_BYTES_MAX { Err(NAMES_TOO_LONG) } else { Ok(()) }
 }
@@ -83,8 +69,8 @@ mod tests {
         {
             let keys = vec![Key::from(&vec![b'k'; length][..]); count];
             assert_eq!(chunks(&keys).map(<[Key]>::len).collect::<Vec<_>>(), expected);
-            assert!(chunks(&keys).all(|chunk| check(chunk, true).is_ok()));
-            assert_eq!(check(keys.iter().chain(&keys), true).is_err(), expected.len() > 1);
+            assert!(chunks(&keys).all(|chunk| check(chunk).is_ok()));
+            assert_eq!(check(keys.iter().chain(&keys)).is_err(), expected.len() > 1);
         }
     }
 }

@@ -178,11 +178,6 @@ pub trait Registers: Sized {
         uncommitted_version(read, position)
     }
 
-    /// Whether all nodes know [`TxnStep::Inspect`].
-    fn may_inspect(&self) -> bool {
-        true
-    }
-
     /// Whether this node is the key's usual coordinator.
     fn coordinates(&self, _key: &Key) -> bool {
         false
@@ -275,8 +270,7 @@ pub async fn execute(registers: &impl Registers, requests: &[Arc<TxnRequest>]) -
     read_and_vote(registers, TxnBatch::new(requests)).await
 }
 
-/// Like [`execute`], but the commands execute in their votes if they can. All nodes must have
-/// `DataFormat::Runs`.
+/// Like [`execute`], but the commands execute in their votes if they can.
 pub async fn execute_run(registers: &impl Registers, requests: &[Arc<TxnRequest>]) -> BatchResult {
     let mut batch = TxnBatch::new(requests);
     match run::execute(registers, requests.get(..batch.len()).unwrap_or_default()).await {

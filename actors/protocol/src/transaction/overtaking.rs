@@ -27,7 +27,7 @@ impl FirstConflicts {
         let is_later = |it: &&Conflict| *self.0.entry(it.key.clone()).or_insert(it.txn) != it.txn;
         let keys = Vec::from_iter(conflicts.iter().filter(is_later).map(|it| it.key.clone()));
         let mut found = BTreeMap::new();
-        if keys.is_empty() || !registers.may_inspect() {
+        if keys.is_empty() {
             return found;
         }
         let answers = step_all(registers, &keys, |_| TxnStep::Inspect).await;

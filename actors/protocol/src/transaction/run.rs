@@ -365,7 +365,7 @@ impl<'a, R: Registers> RunAttempt<'a, R> {
     }
 
     fn into_result(self, count: usize) -> BatchResult {
-        let mut committed = CommittedTxn::new(self.txn, self.voters(), Vec::new(), true);
+        let mut committed = CommittedTxn::new(self.txn, self.voters(), Vec::new());
         committed.is_primary_finished = true;
         let of_keys = self.keys.into_iter().map(|it| (it.key.clone(), it.results.into_iter()));
         let results = match self.plan.assemble(of_keys.collect()) {

@@ -31,8 +31,7 @@ pub enum SnapshotError {
     Failed(Refusal),
 }
 
-/// Reads keys atomically, with their string values if these have a limit, `bytes_max`. All nodes
-/// must have data format 3.
+/// Reads keys atomically, with their string values if these have a limit, `bytes_max`.
 pub async fn snapshot(
     registers: &impl Registers,
     keys: &[Key],

@@ -101,7 +101,7 @@ pub(super) async fn request_votes(
 }
 
 /// Completes [`vote`] from the answers to requests that were sent at `sent`. With `may_decide`, a
-/// missing vote aborts the attempt, which is safe only once all nodes have data format 3.
+/// missing vote aborts the attempt.
 pub(super) async fn tally(
     registers: &impl Registers,
     txn: TxnId,

@@ -46,10 +46,9 @@ pub enum TxnBody {
     Args(Vec<Bytes>),
     /// A string or expiry operation on a stored key.
     Operation(Key, Command),
-    /// Sets the request's keys to these strings. All nodes must have data format 3.
+    /// Sets the request's keys to these strings.
     SetAll(Vec<Value>),
-    /// Deletes the request's keys, and replies with an array of the count, 0 or 1, for each. All
-    /// nodes must have data format 3.
+    /// Deletes the request's keys, and replies with an array of the count, 0 or 1, for each.
     DeleteAll,
 }
 

@@ -336,7 +336,7 @@ fn a_nearly_full_disk_copies_only_deletions_and_is_not_in_sync() {
 
 #[test]
 #[ignore = "long tier"]
-fn a_large_range_is_compared_in_the_grid_unless_a_replica_is_too_old() {
+fn a_large_range_is_compared_in_the_grid() {
     let mut fx = Fixture::new(stores(), false);
     // This range wraps around the end of the ring.
     let (.., range) = ring().segments()[0];
@@ -344,12 +344,9 @@ fn a_large_range_is_compared_in_the_grid_unless_a_replica_is_too_old() {
     let mut keys = Vec::from_iter(keys.filter(|key| ring().range_of(key) == range).take(40_000));
     keys.sort_by_cached_key(Key::prefix);
     keys.iter().for_each(|key| hold(&mut fx.stores, &[A, B, C], key, &live(1, 1)));
-    for (version, has_grid) in [(2, true), (3, false)] {
-        for at in [0, 7_777, 20_000, 39_999] {
-            hold(&mut fx.stores, &[B, C], &keys[at], &live(1, version));
-        }
-        let copied =
-            fx.run_with(|_, to, message| has_grid || to != C || message.name() != "AskGrid");
-        assert_eq!((copied, fx.stores[&A].listed < 40), (Some((4, 0)), has_grid));
+    for at in [0, 7_777, 20_000, 39_999] {
+        hold(&mut fx.stores, &[B, C], &keys[at], &live(1, 2));
     }
+    assert_eq!(fx.run_with(|_, _, _| true), Some((4, 0)));
+    assert!(fx.stores[&A].listed < 40);
 }

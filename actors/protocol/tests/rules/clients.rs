@@ -26,7 +26,7 @@ const B: NodeId = NODES[1];
 
 fn responsive_peers() -> PeerQueries {
     let mut queries = PeerQueries::new(1, [A, B].into_iter());
-    assert_eq!(queries.begin(&mut vec![A, B]), None, "an older version would never answer");
+    assert_eq!(queries.begin(&mut vec![A, B]), None, "no peer has answered yet");
     for peer in queries.tick(&mut Vec::new()) {
         queries.answered(peer, queries.ping_id(), &mut Vec::new());
     }

@@ -36,8 +36,8 @@ const BALLOT: Ballot = Ballot { round: 1, node: NODES[0] };
 struct MemoryPages(Mutex<BTreeMap<PageName, Value>>);
 
 impl PageStore for MemoryPages {
-    fn paging(&self) -> Option<&'static Paging> {
-        Some(&Paging::TINY)
+    fn paging(&self) -> &'static Paging {
+        &Paging::TINY
     }
 
     fn cached(&self, _: &Key, name: PageName) -> Option<Arc<TreeNode>> {

@@ -5,7 +5,7 @@ use simpledynamo_data::{
     commands::execution::{STEPS_INLINE, STEPS_OFFLOADED},
     dispatch::table,
     frame::Frame,
-    operation::{TxnReply, TxnStep},
+    operation::TxnStep,
     value::{
         database::Database,
         intent::{TxnId, is_tombstone_fingerprint},
@@ -31,8 +31,10 @@ use std::{
 
 /// The transaction for a command, with the keys that the command declares.
 pub fn request(args: Vec<Bytes>, seed: u64) -> Arc<TxnRequest> {
-    let mut request = request_before_upgrade(args, seed);
-    Arc::make_mut(&mut request).context.paging = Some(&Paging::DEFAULT);
+    let spec = table::find(&args[0]).unwrap();
+    let keys = spec.stored_keys(&args, Database::ZERO).into_iter().collect();
+    let mut request = blind_request(keys, TxnBody::Args(args));
+    Arc::make_mut(&mut request).seed = seed;
     request
 }
 
@@ -45,20 +47,6 @@ pub fn blind_request(keys: Vec<Key>, body: TxnBody) -> Arc<TxnRequest> {
         keys,
         context,
         seed: 0,
-        groups: Default::default(),
-    })
-}
-
-/// Like [`request`], in a cluster that may have nodes of an older data format.
-pub fn request_before_upgrade(args: Vec<Bytes>, seed: u64) -> Arc<TxnRequest> {
-    let (database, context) = (Database::ZERO, Context::new(0, 1 << 20));
-    let keys = table::find(&args[0]).unwrap().stored_keys(&args, database).into_iter().collect();
-    Arc::new(TxnRequest {
-        body: TxnBody::Args(args),
-        database,
-        keys,
-        context,
-        seed,
         groups: Default::default(),
     })
 }
@@ -76,8 +64,6 @@ pub enum Fingerprints {
     Compared,
     /// Negative control: only the version is compared.
     Ignored,
-    /// The coordinator runs an older release, which refuses fingerprints.
-    Refused,
 }
 
 /// Answers a request in place of its key, or returns `None` to let the key answer.
@@ -162,7 +148,6 @@ impl Scenario {
             match self.fingerprints {
                 Fingerprints::Compared => {}
                 Fingerprints::Ignored => *seen = 2,
-                Fingerprints::Refused => return KeyAnswer::Txn(TxnReply::No),
             }
         }
         match self.apply(key, &command) {

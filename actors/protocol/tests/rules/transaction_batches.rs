@@ -1,7 +1,7 @@
 //! Batches: their transactions have the results that they would have one after the other, whatever
 //! scripts guess, and one transaction's failure or size does not affect the others.
 
-use crate::scripted_keys::{Intercept, Scenario, blind_request, request, request_before_upgrade};
+use crate::scripted_keys::{Intercept, Scenario, blind_request, request};
 use bytes::Bytes;
 use simpledynamo_data::{
     WatchedKey,
@@ -195,15 +195,10 @@ fn a_batch_reads_and_votes_once_per_key_and_unused_keys_do_not_vote() {
 }
 
 #[test]
-fn only_the_primary_key_gets_a_commit_marker_once_all_nodes_are_upgraded() {
-    let mset = words("MSET a 1 b 2 c 3");
-    for (request, steps) in
-        [(request(mset.clone(), 0), [1, 2]), (request_before_upgrade(mset, 0), [3, 0])]
-    {
-        let scenario = Scenario::default();
-        assert_eq!(scenario.run_batch(&[request]), [Frame::Ok]);
-        assert_eq!([scenario.count("FINISH"), scenario.count("APPLY")], steps);
-    }
+fn only_the_primary_key_gets_a_commit_marker() {
+    let scenario = Scenario::default();
+    assert_eq!(scenario.run_batch(&[command("MSET a 1 b 2 c 3")]), [Frame::Ok]);
+    assert_eq!([scenario.count("FINISH"), scenario.count("APPLY")], [1, 2]);
 }
 
 fn set_all(keys: &str) -> Arc<TxnRequest> {
@@ -337,13 +332,11 @@ fn wrong_guesses_are_few_and_neither_vote_nor_count_toward_the_key_limit() {
 #[ignore = "long tier"]
 fn a_transaction_that_fails_leaves_nothing_and_does_not_affect_the_others() {
     let endless = script("redis.call('INCR', 'n') for i = 1, 1e9 do redis.call('GET', i) end");
-    let too_large =
-        "redis.call('INCR', 'n') for _ = 1, 2 do redis.call('RPUSH', 'l', ('x'):rep(6e5)) end";
-    let too_large = request_before_upgrade(eval(too_large), 0);
+    let too_large = script("redis.call('INCR', 'n') redis.call('RPUSH', 'l', ('x'):rep(12e5))");
     let replies =
         Scenario::default().run_all(&[command("INCR n"), endless, too_large, command("INCR n")]);
     assert_eq!(replies[1], Frame::Error(TOO_MANY_KEYS.text));
-    assert!(matches!(&replies[2], Frame::Error(text) if text.starts_with("ERR the list would")));
+    assert!(matches!(&replies[2], Frame::Error(text) if text.contains("the largest")));
     assert_eq!([&replies[0], &replies[3]], [&Frame::Int(1), &Frame::Int(2)]);
 }
 

@@ -53,12 +53,6 @@ fn a_vote_distinguishes_a_tombstone_from_a_later_state_with_the_same_version() {
 }
 
 #[test]
-fn a_transaction_commits_at_a_node_without_fingerprint_support() {
-    let scenario = Scenario::with_counter(Fingerprints::Refused, Command::Del);
-    assert_eq!(scenario.transact(&["INCR", "n"]), Frame::Int(1));
-}
-
-#[test]
 fn a_router_that_was_paused_reads_again() {
     let noticed: fn(&Scenario) = |scenario| {
         scenario.collect_and_rewrite();

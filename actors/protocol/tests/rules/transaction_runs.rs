@@ -393,10 +393,10 @@ fn an_expiry_that_is_shorter_than_an_attempt_costs_two_attempts() {
     assert_eq!(keys.last_id.get(), 3, "two runs and an ordinary transaction");
 }
 
-/// Executes a step as release 0.5.0 does, with the key's own clock.
+/// Negative control: executes a step with the key's own clock.
 fn with_own_clock(keys: &Scenario, label: &str, command: &Command) -> Option<KeyAnswer> {
     let key = Key::from(label.split(' ').nth(1)?);
-    Some(match keys.apply(key, &RunStep::of(command)?.command(0)) {
+    Some(match keys.apply(key, &RunStep::of(command)?.command(keys.clock.get())) {
         Reply::Txn(reply) => KeyAnswer::Txn(*reply),
         reply => KeyAnswer::Reply(reply),
     })

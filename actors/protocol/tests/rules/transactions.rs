@@ -9,7 +9,7 @@
 
 mod multi_key;
 
-use crate::scripted_keys::{compute, request, request_before_upgrade};
+use crate::scripted_keys::{compute, request};
 use bytes::Bytes;
 use simpledynamo_data::{
     WatchedKey,
@@ -533,8 +533,6 @@ async fn client(world: Rc<World>, number: u64, seen: Rc<RefCell<Vec<Observation>
         let length = if rng.one_in(3) { 2 + usize::from(rng.one_in(2)) } else { 1 };
         let batch: Vec<_> =
             ids.take(length).map(|id| Workload::random(rng, id, is_large)).collect();
-        // A node learns at any time that all nodes are upgraded.
-        let request = if rng.one_in(4) { request_before_upgrade } else { request };
         let requests =
             batch.iter().map(|it| request(it.arguments(is_large || rng.one_in(8)), it.id));
         let BatchResult { results, committed } =

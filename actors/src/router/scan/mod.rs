@@ -17,7 +17,7 @@ mod page;
 
 use crate::{
     bridge::BridgeSender,
-    common::{context::NodeContext, peer_status::PeerStatuses},
+    common::context::NodeContext,
     execution::Executor,
     flow::Cause,
     messages::{Completed, Entry, Execute, FromNode, Routers, Verdict},
@@ -29,8 +29,8 @@ use simpledynamo_data::frame::Frame;
 use simpledynamo_protocol::{
     command::{self, Command, Reply},
     message::{
-        self, AskCounts, AskList, AskLists, DataFormat, Digests, Listed, RangeCounts, RangeLists,
-        Reason, Row, RpcId,
+        self, AskCounts, AskList, AskLists, Digests, Listed, RangeCounts, RangeLists, Reason, Row,
+        RpcId,
     },
     record::{Key, ballot::Stamp},
     register::group_rows::needs_record,
@@ -68,7 +68,6 @@ pub struct ScanDeps {
     pub replica: Addr<Replica>,
     pub bridge: BridgeSender,
     pub transactions: Transactions,
-    pub peers: PeerStatuses,
 }
 
 pub struct Config {
@@ -275,10 +274,7 @@ impl Scan {
             }
         }
         for (to, requests) in lists {
-            // Release 0.4.0 reports this format too, but skips the tag. It answers the resend.
-            let reads_batches =
-                to == self.deps.node.me || self.deps.peers.reads(to, DataFormat::Groups);
-            if requests.len() > 1 && reads_batches {
+            if requests.len() > 1 {
                 self.send_to(to, AskLists { requests }.into(), 0);
             } else {
                 for (request, epoch) in requests {

@@ -1,19 +1,15 @@
 //! The fjall database around the engine's tree.
 //!
-//! Releases up to 0.3.0 write through fjall, which has its own write-ahead log, the *journals*. This
-//! module creates a directory that they can open, and moves the rows of their journals into table
-//! files. That also writes those rows again, which after a failed sync may exist only in the page
-//! cache. One empty journal remains.
+//! This module creates the directory, and moves the rows of [older journals](crate::legacy) into
+//! table files. That also writes those rows again, which after a failed sync may exist only in the
+//! page cache. One empty journal remains, because release 0.7.0 refuses a store without one.
 
-use super::{
-    LAYOUT, LAYOUT_VERSION, commit_number,
-    journal::{FirstBatch, JournalScan},
-    manifest, tree_error,
-};
+use super::{LAYOUT, LAYOUT_VERSION, commit_number, manifest, tree_error};
 use crate::{
     StoreError,
     commit_log::LogStart,
     directory,
+    legacy::{self, JournalScan},
     row::{self, LAST_COMMIT},
 };
 use fjall::{Keyspace, KeyspaceCreateOptions};
@@ -27,11 +23,10 @@ use std::{
 const KEYSPACE: &str = "rows";
 /// The directory of that keyspace.
 pub(super) const TREE: &str = "keyspaces/1";
-/// fjall stores this option, for the releases that use it.
+/// fjall stores this option, but the engine does not use it.
 const MEMTABLE_BYTES: u64 = 16 << 20;
 
-/// Creates the directory if it is missing, checks it, and leaves all its rows in table files. If
-/// there is a commit log, the journals may lack their last batch, which a power cut may have torn.
+/// Creates the directory if it is missing, checks it, and leaves all its rows in table files.
 pub(super) fn prepare(path: &Path, log: Option<LogStart>) -> Result<(), StoreError> {
     if !path.try_exists().map_err(|e| StoreError::io(path, "open", e))? {
         create(path)?;
@@ -46,39 +41,29 @@ pub(super) fn prepare(path: &Path, log: Option<LogStart>) -> Result<(), StoreErr
     if is_known && journals.iter().all(|file| fs::metadata(file).is_ok_and(|it| it.len() == 0)) {
         return Ok(());
     }
-    let mut scan = JournalScan::default();
-    for file in &journals {
-        let may_break = log.is_some() && journals.last() == Some(file);
-        if let Some(what) =
-            scan.read(file, may_break).map_err(|e| StoreError::io(file, "read", e))?
-        {
-            return Err(StoreError::corrupt(file, what));
-        }
-    }
+    let scan = legacy::check_journals(&journals, log.is_some())?;
     let database = Database::open(path)?;
-    database.check_table_files(scan.first())?;
+    database.check_table_files(&scan)?;
+    // If the log continues from commit 0, the older release has reopened the store at that number.
     if !log.is_some_and(|log| log.from_zero) {
-        database.repair_zeroed_number(&scan)?;
+        let row = database.rows.get(LAST_COMMIT).map_err(|e| error(path, "read", e))?;
+        if let Some(number) = legacy::zeroed_commit_number(path, &scan, commit_number(path, row)?) {
+            database.insert(LAST_COMMIT, &row::encode_commit(number, 0));
+        }
     }
     database.flush()
 }
 
 /// Like [`prepare`], but truncates each journal at its first damage. Returns the number of gaps.
 pub(super) fn prepare_damaged(path: &Path) -> Result<u64, StoreError> {
-    let (mut scan, mut gaps) =
-        (JournalScan::default(), u64::from(manifest::fall_back(&path.join(TREE), 0)?));
+    let has_fallen_back = manifest::fall_back(&path.join(TREE), 0)?;
     manifest::check(path)?;
     let Ok(journals) = journals(path) else { return Ok(1) };
-    for file in journals {
-        let failed = |e| StoreError::io(&file, "read", e);
-        if scan.read(&file, false).map_err(failed)?.is_some() {
-            gaps += 1;
-            JournalScan::default().read(&file, true).map_err(failed)?;
-        }
-    }
+    let (scan, gaps) = legacy::truncate_journals(&journals)?;
     let database = Database::open(path)?;
-    gaps += u64::from(database.check_table_files(scan.first()).is_err());
-    database.flush().map(|()| gaps)
+    let lacks_journal = database.check_table_files(&scan).is_err();
+    database.flush()?;
+    Ok(gaps + u64::from(has_fallen_back) + u64::from(lacks_journal))
 }
 
 /// Uses a temporary directory and a rename, so a crash cannot leave a partial store.
@@ -136,44 +121,14 @@ impl Database<'_> {
             tree.insert(key, value, tree.get_highest_seqno().map_or(1, |highest| highest + 1));
     }
 
-    /// Checks that the table files hold all commits before the first one in the journals. Otherwise
-    /// a journal with unflushed commits is missing.
-    fn check_table_files(&self, first: Option<FirstBatch>) -> Result<(), StoreError> {
-        let Some(first) = first else { return Ok(()) };
+    fn check_table_files(&self, scan: &JournalScan) -> Result<(), StoreError> {
         let tree = &self.rows.tree;
         let flushed = tree.get_highest_persisted_seqno().map_or(0, |newest| newest + 1);
-        let row = tree.get(LAST_COMMIT, flushed.max(first.sequence));
-        let row = row.map_err(|e| tree_error(self.path, "read", e))?;
-        // An older release may have overwritten the commit number with 0 (see
-        // `repair_zeroed_number`). In that case an overlap of table files and journals proves that
-        // no commit is missing, because fjall flushes in order.
-        let overlaps = row.is_some() && flushed > first.sequence;
-        let number = commit_number(self.path, row)?;
-        if number >= first.before || number == 0 && overlaps {
-            return Ok(());
-        }
-        let what =
-            format!("the journal with commits {} to {} is missing", number + 1, first.before);
-        Err(StoreError::corrupt(self.path, what))
-    }
-
-    /// Restores a commit number that an older release overwrote with 0 when it flushed an empty
-    /// memtable. The journals prove the true number, because their batches form an unbroken chain
-    /// from that number to the 0. Without this proof the number stays 0, and the store counts as
-    /// damaged.
-    ///
-    /// A log that continues from commit 0 needs no repair: the older release has reopened the
-    /// store.
-    fn repair_zeroed_number(&self, scan: &JournalScan) -> Result<(), StoreError> {
-        let row = self.rows.get(LAST_COMMIT).map_err(|e| error(self.path, "read", e))?;
-        let stored = commit_number(self.path, row)?;
-        let Some(number) = scan.zeroed().filter(|_| stored == 0) else { return Ok(()) };
-        log::info!(
-            "{}: an older release reset the commit number to 0; restoring it to {number}",
-            self.path.display()
-        );
-        self.insert(LAST_COMMIT, &row::encode_commit(number, 0));
-        Ok(())
+        legacy::check_table_files(self.path, scan, flushed, |sequence| {
+            let row = tree.get(LAST_COMMIT, sequence);
+            let row = row.map_err(|e| tree_error(self.path, "read", e))?;
+            row.map(|row| commit_number(self.path, Some(row))).transpose()
+        })
     }
 
     /// Writes the memtables to table files, and then empties the journals, oldest first.

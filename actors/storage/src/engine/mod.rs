@@ -1,13 +1,12 @@
 //! Storage engine: an LSM tree without a write-ahead log or a memtable of its own.
 //!
 //! Rows are already durable in the [commit log](super::commit_log) when they arrive here, and each
-//! memtable becomes a table file directly. The directory has the [layout of fjall](database), so
-//! that older releases can open it.
+//! memtable becomes a table file directly. The directory has the [layout of fjall](database),
+//! which release 0.7.0 requires.
 
 mod compactor;
 mod database;
 mod descriptors;
-mod journal;
 mod manifest;
 mod reclaim;
 #[cfg(test)]

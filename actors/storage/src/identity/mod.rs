@@ -20,10 +20,9 @@ mod founding;
 
 use super::{
     IdentityLocation, MarkState, StoreError,
-    identity_file::{Hex, IdentityFile, LossNotices, Peer, StoredFounding},
+    identity_file::{DIRECTORY_FORMAT, Hex, IdentityFile, LossNotices, Peer, StoredFounding},
 };
 use simpledynamo_base::settings::Durability;
-use simpledynamo_protocol::message::format::{DataFormat, DirectoryFormat};
 use simpledynamo_protocol::{
     node::incarnation::{Incarnations, PeerIncarnations, PeerRecollection, next_incarnation},
     ring::{NodeId, Ring},
@@ -93,7 +92,6 @@ impl Identity {
         file.unsynced = (unsynced && same_boot) || expected.durability == Durability::Os;
         let was_clean = std::mem::replace(&mut file.clean, false);
         file.boot.clone_from(&expected.boot);
-        file.format = file.format.max(DirectoryFormat::RUNNING);
         file.incarnation = next_incarnation(before, expected.now, expected.salt);
         file.incarnations.begin(file.incarnation);
         location.save(&file)?;
@@ -260,14 +258,11 @@ impl Identity {
         self.file.decode_ring(&self.location.path())
     }
 
-    /// Persists a ring map, and locks out the releases that know none.
+    /// Persists a ring map.
     pub fn store_ring(&mut self, ring: &Ring) -> Result<(), StoreError> {
         let nibbles = ring.encode().into_iter().flat_map(|byte| [byte >> 4, byte & 0xf]);
         let text = nibbles.filter_map(|nibble| char::from_digit(nibble.into(), 16)).collect();
-        self.change(|file| {
-            file.ring = Some(text);
-            file.format = file.format.max(DataFormat::Ring.directory());
-        })
+        self.change(|file| file.ring = Some(text))
     }
 
     /// Persists that the store has an end mark from now on.
@@ -296,15 +291,6 @@ impl Identity {
         })
     }
 
-    /// Locks out the releases that cannot read `format`. Call this before such data is stored.
-    pub fn require_format(&mut self, format: DataFormat) -> Result<(), StoreError> {
-        let format = format.directory();
-        if self.file.format >= format {
-            return Ok(());
-        }
-        self.change(|file| file.format = format)
-    }
-
     /// Persists that the commits of all earlier incarnations are synced.
     pub fn synced(&mut self) -> Result<(), StoreError> {
         let unsynced = self.durability == Durability::Os;
@@ -314,12 +300,7 @@ impl Identity {
     /// Marks the shutdown as clean. Call this only after the last commit and
     /// [`settle`](super::Store::settle).
     pub fn stop_clean(&mut self) -> Result<(), StoreError> {
-        self.change(|file| {
-            file.clean = true;
-            if file.format < DataFormat::Pages.directory() {
-                file.format = DirectoryFormat::CLEAN;
-            }
-        })
+        self.change(|file| file.clean = true)
     }
 
     /// Persists a peer's store id and incarnation, unless they are already known.
@@ -379,7 +360,7 @@ impl Identity {
 
 fn fresh(store: u64, expected: &ExpectedIdentity) -> IdentityFile {
     IdentityFile {
-        format: DirectoryFormat::RUNNING,
+        format: DIRECTORY_FORMAT,
         store: Hex(store),
         node: expected.node.0,
         cluster: Hex(expected.cluster),

@@ -234,24 +234,6 @@ fn a_journal_torn_by_a_power_cut_loses_nothing() {
 }
 
 #[test]
-fn an_older_release_can_open_a_directory_only_after_a_clean_shutdown() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut node = open(dir.path());
-    commit(&node, 1);
-    let format = || fs::read_to_string(dir.path().join("identity.toml")).unwrap();
-    assert!(format().contains("format = 3"), "{}", format());
-    node.store.settle().unwrap();
-    node.identity.stop_clean().unwrap();
-    drop(node);
-    assert!(format().contains("format = 1"), "{}", format());
-    // Remove the commit log to simulate an older release, which would ignore it.
-    fs::remove_dir_all(dir.path().join("store.log")).unwrap();
-    let node = open(dir.path());
-    assert_eq!(node.store.get(b"same").unwrap().map(|record| record.stamp.version), Some(1));
-    assert_eq!(node.identity.learner(), None);
-}
-
-#[test]
 fn an_unacknowledged_torn_write_makes_no_learner() {
     let mut killed = KilledNode::new();
     let torn_write = |dir: &Path| edit(&journal(dir), |bytes| bytes.extend([1, 1, 0, 0, 0, 9, 9]));

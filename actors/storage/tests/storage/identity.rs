@@ -235,6 +235,32 @@ fn identity_file_that_was_changed_or_cut_is_refused() {
 }
 
 #[test]
+fn an_older_format_is_raised_to_12_and_a_newer_one_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(open_node(dir.path()));
+    let file = dir.path().join("identity.toml");
+    let is_current = || fs::read_to_string(&file).unwrap().contains("\nformat = 12\n");
+    let set_format = |format: u32| {
+        let text = fs::read_to_string(&file).unwrap();
+        let (heading, _) = text.split_once("# check ").unwrap();
+        let (_, fields) = text.split_once("\nformat = 12\n").unwrap();
+        let body = format!("format = {format}\n{fields}");
+        let check = crc32fast::hash(body.as_bytes());
+        fs::write(&file, format!("{heading}# check {check:08x}\n{body}")).unwrap();
+    };
+    for format in 1..=12 {
+        set_format(format);
+        let mut node = open_node(dir.path());
+        assert!(is_current(), "format {format}");
+        node.identity.stop_clean().unwrap();
+        assert!(is_current(), "format {format}");
+    }
+    set_format(13);
+    let error = NodeStore::open(dir.path(), &expected()).err().unwrap();
+    assert!(matches!(error, StoreError::TooNew { format: 13, .. }), "{error}");
+}
+
+#[test]
 fn a_loss_notice_is_relayed_and_makes_one_copy_due() {
     let absent = NodeId(5558);
     let mut relay = open(&location(), &expected());

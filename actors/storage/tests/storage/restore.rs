@@ -209,10 +209,8 @@ fn rounds_after_an_accepted_loss_exceed_those_after_an_earlier_one_in_a_lost_sto
 }
 
 #[test]
-fn restored_pages_raise_the_format_of_the_directory() {
+fn a_restore_copies_pages() {
     let dir = tempfile::tempdir().unwrap();
-    let has_format_4 =
-        || fs::read_to_string(dir.path().join("identity.toml")).unwrap().contains("format = 4");
     let (node, key) = (member(dir.path()), Key::from("paged"));
     let pages = [0, 1].map(|number| (PageName { number, ..PageName::default() }, Value::from("p")));
     let add =
@@ -222,9 +220,7 @@ fn restored_pages_raise_the_format_of_the_directory() {
     node.store.settle().unwrap();
     node.store.commit(&[add(&pages[1])], Durability::Sync).unwrap();
     drop(set_aside(dir.path(), node));
-    assert!(!has_format_4());
     restore(dir.path());
-    assert!(has_format_4());
     let node = open(dir.path());
     for (name, page) in pages {
         assert_eq!(node.store.page(&key, name).unwrap(), Some(page));

@@ -87,7 +87,8 @@ fn node_of<E: Entity>() -> Keys {
 impl Keys {
     /// Leaves the record as that of a message with too many fields, or of release 0.6.0.
     fn remove_field_digest(&mut self) {
-        let (datum, _) = self.stored.get_mut(&simpledynamo_data::value::Key::from("account/a")).unwrap();
+        let (datum, _) =
+            self.stored.get_mut(&simpledynamo_data::value::Key::from("account/a")).unwrap();
         let mut entity = StoredEntity::without_tables(datum).unwrap();
         let reply = &mut entity.idempotency[0].reply;
         *reply = FieldDigest::removed_from_reply(reply).unwrap().0;

@@ -4,10 +4,7 @@ use super::Singletons;
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use simpledynamo_actors::messages::{RemoteActorState, RemoteActorStats};
 use simpledynamo_data::entity::fencing::{FencingToken, token_key};
-use simpledynamo_protocol::{
-    message::DataFormat,
-    singleton::{Election, SingletonCause},
-};
+use simpledynamo_protocol::singleton::{Election, SingletonCause};
 use std::{rc::Rc, sync::Arc, time::Duration};
 use tokio::{
     sync::{mpsc, oneshot},
@@ -92,10 +89,6 @@ struct Candidate {
 
 impl Candidate {
     async fn run(mut self, singletons: Rc<Singletons>) {
-        // Reserved keys need this format.
-        while !singletons.node.peers.all_support(DataFormat::Catalog) {
-            sleep(TICK).await;
-        }
         let clock = singletons.executor.clock();
         let mut in_flight = FuturesUnordered::new();
         loop {

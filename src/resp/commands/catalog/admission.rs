@@ -59,8 +59,7 @@ pub(crate) fn without_lease(
     let is_replicated = changes_catalog(spec) && !matches!(spec.name, "script|load" | "config|set");
     // A partial backup reads the snapshots of nodes without a quorum.
     let is_local = is_local || spec.name == "dynamo|snapshot";
-    let needs_quorum =
-        !is_local || spec.name == "exec" || (is_replicated && shared.catalog.is_in_use());
+    let needs_quorum = !is_local || spec.name == "exec" || is_replicated;
     let is_late = waited >= shared.node.transactions.deadline;
     let is_trusted = is_cluster_user
         || !shared.catalog.has_unconfirmed_users()

@@ -37,9 +37,6 @@ pub(crate) fn catalog(call: &mut Call<'_>) -> Result<Action, Failure> {
         _ => return Err(args::SYNTAX),
     };
     let saved: Catalog = decode(payload).ok_or("ERR the payload is not a catalog")?;
-    if !shared.catalog.is_in_use() {
-        return Err("ERR users and settings cannot be restored until every node has reported a version that supports them: start or upgrade all nodes".into());
-    }
     Ok(detached(async move {
         let edit = |catalog: &mut Catalog| {
             let may_restore = replace || (catalog.users.is_none() && catalog.settings.is_empty());
@@ -54,9 +51,6 @@ pub(crate) fn catalog(call: &mut Call<'_>) -> Result<Action, Failure> {
 }
 
 async fn dump(shared: &Rc<Shared>) -> Outcome {
-    if !shared.catalog.is_in_use() {
-        return Ok(Frame::Nil);
-    }
     renewal::renew_by_read(shared).await?;
     let catalog = (*shared.catalog.get()).clone();
     let read = |number| async move {

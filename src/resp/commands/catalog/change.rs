@@ -5,7 +5,6 @@ use crate::state::{Action, Shared};
 use simpledynamo_actors::messages::errors;
 use simpledynamo_config::catalog::{Catalog, encode};
 use simpledynamo_data::{common::args::Failure, frame::Frame};
-use simpledynamo_protocol::message::DataFormat;
 use simpledynamo_protocol::outcome::{CommandError, Outcome};
 use std::{rc::Rc, time::Duration};
 use tokio::time::{sleep, timeout};
@@ -114,9 +113,6 @@ pub(super) async fn settle(shared: &Shared, version: u64) -> Outcome<()> {
         let is_settled =
             || shared.catalog.observed_lease().try_settle(shared.clock.steady(), version, stored);
         ask_peers_until(shared, is_settled).await;
-    }
-    if shared.node.peers.has_older(DataFormat::Catalog) {
-        return Err(incomplete("a node runs an older version; upgrade it"));
     }
     Ok(())
 }

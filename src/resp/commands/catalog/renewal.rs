@@ -8,7 +8,7 @@ use simpledynamo_actors::messages::{Broadcast, LocalGet, SendToPeers};
 use simpledynamo_config::catalog::{Catalog, decode, encode};
 use simpledynamo_protocol::outcome::Outcome;
 use simpledynamo_protocol::{
-    message::{DataFormat, News, Topic},
+    message::{News, Topic},
     node::catalog_lease::{CatalogReport, LEASE_MILLIS, REPORT_MILLIS},
     ring::NodeId,
 };
@@ -52,8 +52,7 @@ fn gossips(shared: &Shared) -> bool {
     !ring.is_classic() && ring.is_large()
 }
 
-/// A report is sent as the notification that the primary copy was written, which older versions
-/// ignore.
+/// A report is sent as the notification that the primary copy was written.
 fn report(shared: &Shared, is_urgent: bool) -> News {
     let report = shared.catalog.observed_lease().report(shared.clock.steady(), is_urgent);
     let (name, body) = (shared.catalog.primary[..].into(), encode(&report).into());
@@ -94,7 +93,7 @@ async fn receive_reports(shared: &Shared) {
     loop {
         let report: CatalogReport = match notifications.recv().await {
             Ok(News { topic: Topic::Written, name, body }) if name[..] == cache.primary[..] => {
-                let Some(report) = CatalogReport::decode(&body) else { continue };
+                let Some(report) = decode(&body) else { continue };
                 report
             }
             Ok(_) | Err(RecvError::Lagged(_)) => continue,
@@ -142,9 +141,7 @@ async fn renew(shared: &Rc<Shared>) {
     let is_ending = || shared.catalog.lease().remaining(shared.clock.steady()) < LEASE_MILLIS / 2;
     let is_behind = || shared.catalog.lease().is_behind();
     let may_report = |node| {
-        node == shared.settings.me
-            || (shared.node.peers.reads(node, DataFormat::Catalog)
-                && is_heard(shared, node, Duration::from_millis(LEASE_MILLIS)))
+        node == shared.settings.me || is_heard(shared, node, Duration::from_millis(LEASE_MILLIS))
     };
     let mut commands = 0;
     loop {

@@ -9,14 +9,14 @@ use simpledynamo_protocol::outcome::Outcome;
 use std::{fs::File, rc::Rc, time::Duration};
 use tokio::{task::spawn_blocking, time::sleep};
 
-/// Stores this node's own users and users file.
+/// Stores the edits of this node's users file.
 pub(super) async fn share_local_state(shared: &Rc<Shared>) {
     let (mut time, mut refused) = (MergeTime::Late, None);
     loop {
         // A refusal stands until the file or the catalog changes.
         let file = shared.settings.users.file_state();
         let inputs = || Some((file, shared.catalog.get().version));
-        if shared.catalog.is_in_use() && refused != inputs() {
+        if refused != inputs() {
             time = match users::store_local(shared, time).await {
                 Ok(()) => MergeTime::Prompt,
                 Err(error) if error.is_permanent() => {

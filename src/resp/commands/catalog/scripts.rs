@@ -44,7 +44,7 @@ pub(crate) fn fetch_missing(
     let missing: BTreeSet<String> =
         digests.iter().filter(is_missing).map(|digest| args::text(digest).to_lowercase()).collect();
     let is_logged_in = || session.authenticated || session.user.rules().is_open();
-    if missing.is_empty() || !is_logged_in() || !shared.catalog.is_in_use() {
+    if missing.is_empty() || !is_logged_in() {
         return None;
     }
     let shared = Rc::clone(shared);

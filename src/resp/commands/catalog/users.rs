@@ -62,14 +62,11 @@ pub(crate) async fn announce_save(shared: &Rc<Shared>) -> Outcome<Users> {
     commit(shared, ChangeKind::Users { client: None }, announce).await.map(|(_, users)| users)
 }
 
-/// Stores what only this node knows: edits of its users file, and users from before the catalog.
+/// Stores the edits of this node's users file.
 pub(crate) async fn store_local(shared: &Rc<Shared>, time: MergeTime) -> Outcome<()> {
     let (users, me, cached) = (&shared.settings.users, shared.settings.me, shared.catalog.get());
-    let is_needed = match users.file_rules() {
-        Some(file) => !cached.users_file.has_seen(me, &file) && !users.file_has_changed(),
-        None => cached.users.is_none() && users.to_stored() != StoredUsers::default(),
-    };
-    if !is_needed {
+    let Some(file) = users.file_rules() else { return Ok(()) };
+    if cached.users_file.has_seen(me, &file) || users.file_has_changed() {
         return Ok(());
     }
     let merged = merge_file(shared, time, true).await;

@@ -10,7 +10,7 @@ use simpledynamo_actors::messages::SendToPeers;
 use simpledynamo_config::{Address, Node};
 use simpledynamo_data::common::splitmix;
 use simpledynamo_protocol::{
-    message::{DataFormat, Referral, Returns},
+    message::{Referral, Returns},
     ring::NodeId,
 };
 use std::{cmp::Reverse, net::IpAddr, time::Duration};
@@ -53,11 +53,6 @@ fn master_of(
 }
 
 impl Topology {
-    /// Beside an older release, all Sentinels use its rule: the first live node by the hash.
-    fn uses_seniority(&self) -> bool {
-        self.seniority.borrow().is_in_use(&self.node.peers)
-    }
-
     fn all_nodes(&self) -> Vec<NodeId> {
         self.advertised_peers().iter().map(|peer| peer.id).chain([self.me]).collect()
     }
@@ -77,11 +72,8 @@ impl Topology {
 
     /// A node that has returned would name itself, until it learns of its absence.
     fn is_settling(&self) -> bool {
-        let lacks_report = |peer: &Node| {
-            peer.sentinel.is_some()
-                && !self.node.peers.has_older(DataFormat::Seniority)
-                && !self.seniority.borrow().has_report(peer.id)
-        };
+        let lacks_report =
+            |peer: &Node| peer.sentinel.is_some() && !self.seniority.borrow().has_report(peer.id);
         let is_awaited = |peer: &Node| self.reachable(peer.id).is_none() || lacks_report(peer);
         self.ticks_connected.get() < SETTLING_TICKS
             && self.advertised_peers().iter().any(is_awaited)
@@ -127,7 +119,7 @@ impl Topology {
 
     fn update_seniority(&self) {
         let live = self.live.borrow();
-        if self.is_cut_off() || !self.uses_seniority() {
+        if self.is_cut_off() {
             return self.seniority.borrow_mut().cut_off();
         } else if live.is_empty() {
             return;
@@ -154,7 +146,7 @@ impl Topology {
     /// Sends the report to the reachable Sentinels, unless they have got it as `last`. A node that is
     /// cut off misses no peer, and its vote would keep a dead master.
     fn report_returns(&self, last: &mut Option<(Vec<NodeId>, Returns)>) {
-        if self.is_cut_off() || !self.uses_seniority() {
+        if self.is_cut_off() {
             *last = None;
             return;
         }
@@ -171,8 +163,7 @@ impl Topology {
         let masters = self.masters();
         let seniority = self.seniority.borrow();
         let live = |id| masters.iter().find(|node| node.id == id).copied();
-        let number =
-            |id| live(id).map(|_| if self.uses_seniority() { seniority.number(id) } else { 0 });
+        let number = |id| live(id).map(|_| seniority.number(id));
         live(master_of(session.endpoints.client_host(), &self.all_nodes(), number)?)
     }
 

@@ -6,11 +6,7 @@
 //! As in Redis Sentinel, a node that this Sentinel misses is *subjectively down*, and it is
 //! *objectively down* once most Sentinels miss it. Only the latter moves a client.
 
-use simpledynamo_actors::common::peer_status::PeerStatuses;
-use simpledynamo_protocol::{
-    message::{DataFormat, Returns},
-    ring::NodeId,
-};
+use simpledynamo_protocol::{message::Returns, ring::NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A Sentinel repeats its report every second, and has no vote after this many ticks without one.
@@ -33,7 +29,6 @@ pub(super) struct Seniority {
     reports: BTreeMap<NodeId, (Returns, u32)>,
     /// The remaining [`BUFFERED_TICKS`].
     buffered_ticks: u32,
-    was_reported_to: bool,
 }
 
 /// The nodes as one Sentinel sees them.
@@ -50,14 +45,6 @@ fn number_in(report: &Returns, node: NodeId) -> u64 {
 }
 
 impl Seniority {
-    /// Whether the Sentinels use seniority, instead of the rule of older releases. A node that has
-    /// started since an older one died has no status of it, and must not take that for an upgrade.
-    /// A report shows that its sender has seen all nodes upgraded.
-    pub(super) fn is_in_use(&self, peers: &PeerStatuses) -> bool {
-        peers.all_read_now(DataFormat::Seniority)
-            || self.was_reported_to && !peers.has_older(DataFormat::Seniority)
-    }
-
     pub(super) fn is_eligible(&self, node: NodeId) -> bool {
         self.eligible.contains(&node)
     }
@@ -85,7 +72,6 @@ impl Seniority {
             }
         }
         self.known.extend(&report.absent);
-        self.was_reported_to = true;
         if self.buffered_ticks == 0 {
             self.reports.insert(sentinel, (report, 0));
         }
@@ -289,16 +275,5 @@ mod tests {
         }
         sentinel.merge(NodeId(1), missing(&[0]));
         assert!(sentinel.has_report(NodeId(1)));
-    }
-
-    #[test]
-    fn a_peer_without_a_status_may_be_of_an_older_release() {
-        let peers = PeerStatuses::default();
-        let mut informed = Seniority::default();
-        informed.merge(NodeId(1), missing(&[]));
-        assert!(informed.is_in_use(&peers));
-        assert!(!Seniority::default().is_in_use(&peers));
-        peers.allow(DataFormat::Seniority);
-        assert!(Seniority::default().is_in_use(&peers));
     }
 }

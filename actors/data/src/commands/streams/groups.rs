@@ -162,7 +162,7 @@ pub(super) fn xreadgroup(exec: &mut Execution, args: &[Bytes]) -> CommandResult 
         };
         if *input == ">" && !reading.no_ack {
             let new = undelivered(exec, key, group, reading.max())?;
-            check_pending(exec, consumer, new)?;
+            check_pending(consumer, new)?;
         }
         wanted.push(match &input[..] {
             b">" => None,

@@ -384,17 +384,12 @@ fn last_id(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     Ok(Frame::text(exec.read_or_empty::<Stream>(key)?.last_id().to_string()))
 }
 
-/// Fails if this many pending entries, each stored with the consumer's name, exceed a value's size.
-/// If the stream can be paged, they only must not take too much memory.
-fn check_pending(exec: &Execution, consumer: &[u8], entries: usize) -> Result<(), Stop> {
-    const PAGED_BYTES_MAX: usize = 64 * 1024 * 1024;
-    let (max, limit) = match exec.context().paging {
-        None => (exec.value_bytes_max(), " (limits.value_bytes)"),
-        Some(_) => (PAGED_BYTES_MAX, ""),
-    };
-    if consumer.len().saturating_mul(entries) > max {
+/// Fails if this many pending entries, each stored with the consumer's name, take too much memory.
+fn check_pending(consumer: &[u8], entries: usize) -> Result<(), Stop> {
+    const BYTES_MAX: usize = 64 * 1024 * 1024;
+    if consumer.len().saturating_mul(entries) > BYTES_MAX {
         return Err(format!(
-            "ERR the pending entries would have more than {max} bytes{limit}: use COUNT or a shorter consumer name"
+            "ERR the pending entries would have more than {BYTES_MAX} bytes: use COUNT or a shorter consumer name"
         )
         .into());
     }

@@ -199,7 +199,7 @@ pub(super) fn xclaim(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     }
     let stream = exec.read_or_empty::<Stream>(key)?;
     let entries = try_map(&ids, |id| stream.get(*id))?;
-    check_pending(exec, consumer, entries.iter().flatten().count())?;
+    check_pending(consumer, entries.iter().flatten().count())?;
     if !claim.ids_only {
         let fields = entries.iter().flatten().flat_map(|fields| fields.iter());
         cost::check_reply(exec, key, fields.map(Bytes::len))?;
@@ -244,7 +244,7 @@ pub(super) fn xautoclaim(exec: &mut Execution, args: &[Bytes]) -> CommandResult 
     }
     let group = find_group(exec, key, name)?.ok_or_else(|| no_group(key, name, ""))?;
     let pending = exec.read_or_empty::<Stream>(key)?.pending_count(group, count)?;
-    check_pending(exec, consumer, pending)?;
+    check_pending(consumer, pending)?;
     let claim = Claim { consumer, idle, now, at: now, times: None, force: false, ids_only };
     let (mut claimed, mut deleted) = (Vec::new(), Vec::new());
     emit_if_new_consumer(exec, key, name, consumer)?;

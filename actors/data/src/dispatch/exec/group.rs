@@ -2,8 +2,7 @@
 //! number of watched keys.
 //!
 //! Unlike a transaction, a group must be indistinguishable from its commands run one by one. If it
-//! cannot be, it fails without effect, and the client's node sends the commands separately. A node
-//! of an older version cannot parse a group, which has the same result.
+//! cannot be, it fails without effect, and the client's node sends the commands separately.
 
 use super::{EXEC, budget::TransactionBudget};
 use crate::{

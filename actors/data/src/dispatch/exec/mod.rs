@@ -38,8 +38,6 @@ pub(super) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     reader(REFUSED, 2, refuse).keys(0, 0, 0).about(GROUP, "6.0.0", "Replies with an error."),
     reader(ROLLBACK_ON_ERROR, 1, |_, _| Ok(Frame::Ok)).keys(0, 0, 0)
         .about(GROUP, "1.0.0", "Makes any error fail the transaction."),
-    // Only nodes of older versions send this command.
-    reader("watch|look", 2, watch).about(GROUP, "2.2.0", "Returns the version of a key for WATCH."),
     writer(EXEC, -2, exec_all).keys(0, 0, 0).flags(&["write", "movablekeys"])
         .about(GROUP, "1.2.0", "Executes the commands of a transaction if no watched key has changed."),
 ];
@@ -82,8 +80,8 @@ pub fn arguments(watched: &[WatchedKey], commands: &[Vec<Bytes>]) -> Vec<Bytes> 
 }
 
 /// Like [`arguments`], without a copy, so that all calls of a script share its text. Each command
-/// is an empty argument, its length and its arguments. Release 0.4.0 cannot read this form, so it is
-/// only for a transaction that is too large to leave its node.
+/// is an empty argument, its length and its arguments. This form is for a
+/// transaction that is too large to leave its node.
 #[must_use]
 pub fn shared_arguments(watched: &[WatchedKey], commands: &[Vec<Bytes>]) -> Vec<Bytes> {
     let mut args = arguments(watched, &[]);
@@ -152,11 +150,6 @@ pub fn refused(text: String) -> Vec<Bytes> {
 
 fn refuse(_: &mut Execution, args: &[Bytes]) -> CommandResult {
     Err(Stop::Error(args.get(1).map(|text| args::text(text)).unwrap_or_default().into()))
-}
-
-fn watch(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
-    let key = args.get(1).map_or(&b""[..], |key| key);
-    Ok(Frame::count(exec.version(key)?))
 }
 
 fn exec_all(exec: &mut Execution, args: &[Bytes]) -> CommandResult {

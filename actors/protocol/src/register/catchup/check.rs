@@ -190,10 +190,7 @@ impl RangeCheck {
         if !request.is_lost(now, &mut cx.replicas) {
             return;
         }
-        if self.comparison.uses_grid && self.page.is_none() {
-            cx.lacks_grid = true;
-            self.begin_round(cx, now);
-        } else if !request.repeat(now, out) {
+        if !request.repeat(now, out) {
             // The replicas that do answer may still have records to repair.
             self.coverage = Coverage::Incomplete;
             match self.page {

@@ -94,8 +94,7 @@ impl Comparison {
         self.fruitless = if self.differing.len() < before { 0 } else { self.fruitless + 1 };
         self.count += 1;
         let may_repeat = may_repeat && !self.differing.is_empty();
-        let may_refine =
-            !(self.uses_grid || cx.lacks_grid || cx.ring.is_split()) && cx.transfer.is_none();
+        let may_refine = !(self.uses_grid || cx.ring.is_split()) && cx.transfer.is_none();
         if may_repeat && may_refine && mine.live >= GRID_RANGE {
             self.uses_grid = true;
             self.differing = (0..self.buckets(&cx.ring)).collect();

@@ -107,8 +107,6 @@ struct Context {
     transfer: Option<MovePhase>,
     /// Whether values are skipped, because the disk is nearly full.
     disk_full: bool,
-    /// Whether a request for the grid was lost in this pass, as it is at older versions.
-    lacks_grid: bool,
     replicas: Replicas,
     window: TransferWindow,
     /// The time before which the rate limit allows no further request for rows.
@@ -183,7 +181,6 @@ impl CatchUp {
             learner,
             transfer: None,
             disk_full: false,
-            lacks_grid: false,
             replicas: Replicas::new(rpc),
             window: TransferWindow::default(),
             throttled_until: Time::default(),
@@ -306,7 +303,6 @@ impl CatchUp {
     pub fn wake(&mut self, now: Time, out: &mut Vec<Step>) {
         self.now = now;
         if matches!(self.pass, Pass::Scheduled(at) if at <= now) {
-            self.cx.lacks_grid = false;
             self.queue = self.outdated_ranges().into();
             self.pass = Pass::Running(self.due());
         }

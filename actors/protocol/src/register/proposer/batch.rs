@@ -113,10 +113,8 @@ impl StateBuilder {
         // An earlier attempt or round may still be chosen. So even a failed condition goes into the
         // deduplication table, or the command could succeed after it was reported as failed.
         let record = !read && (request.record || proposed);
-        // The same holds for a decline, which ends an attempt at a dead node. The router of an older
-        // release could not delegate the message, and must try the next replica instead, unless an
-        // earlier round of this attempt may still apply it.
-        if applied.reply.is_unsupported() && !(record && (proposed || pages.all_nodes_delegate())) {
+        // The same holds for a decline, which ends an attempt at a dead node.
+        if applied.reply.is_unsupported() && !record {
             return Outcome::NotProposed(Reason::Unsupported);
         }
         // A retry must find the reply. In a transaction, the client's node computes it instead.
@@ -371,16 +369,20 @@ mod tests {
     }
 
     #[test]
-    fn the_decline_of_a_possibly_applied_message_is_recorded_beside_older_nodes() {
+    fn the_decline_of_a_possibly_applied_message_is_recorded() {
         let args = ["entity|ask", "Unknown/a", "Message", ""];
         let command = Command::Call(TypedCommand::new(&args, 0));
         let key = Key::from("Unknown/a");
-        let request = Request { key, command, record: true, ..increment(1, 1, 1) };
-        let mut builder = StateBuilder::new(None, Context::new(1, 100));
-        let mut serve = |proposed| builder.serve(&request, proposed, &PageAccess::default());
-        assert_eq!(serve(false), Outcome::NotProposed(Reason::Unsupported));
+        let serve = |record, proposed| {
+            let (key, command) = (key.clone(), command.clone());
+            let request = Request { key, command, record, ..increment(1, 1, 1) };
+            let mut builder = StateBuilder::new(None, Context::new(1, 100));
+            builder.serve(&request, proposed, &PageAccess::default())
+        };
+        assert_eq!(serve(false, false), Outcome::NotProposed(Reason::Unsupported));
         let declined = Outcome::Done { reply: TxnReply::Unsupported.into(), recorded: true };
-        assert_eq!(serve(true), declined);
+        assert_eq!(serve(true, false), declined);
+        assert_eq!(serve(false, true), declined);
     }
 
     #[test]

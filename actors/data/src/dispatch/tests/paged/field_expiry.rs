@@ -315,21 +315,6 @@ fn a_dump_carries_the_expiries_and_restore_drops_expired_fields() {
     }
 }
 
-#[test]
-fn no_field_gets_an_expiry_while_a_node_reads_only_the_old_format() {
-    let mut keys = Keyspace::new(None);
-    keys.run("HSET h a 1 b 2");
-    assert!(restore(&mut keys, &with_hash().run("DUMP h")).ends_with("upgrade all nodes"));
-    for line in ["HEXPIRE h 9 FIELDS 1 a", "HGETEX h EX 9 FIELDS 1 a", "HSETEX h EX 9 FIELDS 1 a 1"]
-    {
-        assert!(text(&keys.run(line)).ends_with("upgrade all nodes"), "{line}");
-    }
-    for line in ["HPERSIST h FIELDS 1 a", "HSETEX h KEEPTTL FIELDS 1 c 1", "HGETDEL h FIELDS 1 b"] {
-        assert!(!matches!(keys.run(line), Frame::Error(_)), "{line}");
-    }
-    assert!(keys.keys.len() == 1 && !keys.is_paged("h"));
-}
-
 /// Data directories contain these bytes: the header, and the trees of persistent fields, of
 /// expiring fields and of expiries.
 #[test]

@@ -55,7 +55,7 @@ pub(super) struct FirstBatch {
 
 /// A scan over all journals of a store, oldest first.
 #[derive(Default)]
-pub(super) struct JournalScan {
+pub(crate) struct JournalScan {
     first: Option<FirstBatch>,
     last: Option<u64>,
     /// The newest commit number other than 0.
