@@ -21,7 +21,6 @@ use crate::{
 use bytes::Bytes;
 use simpledynamo_data::common::args::Failure;
 use simpledynamo_data::common::error_code::ErrorCode;
-use simpledynamo_data::entity::UNKNOWN_AT_NODE;
 use simpledynamo_protocol::{
     command::{Command, Reply},
     record::Key,
@@ -171,17 +170,12 @@ impl RemoteCluster {
     }
 
     async fn call_any_node(&self, args: &[&[u8]], is_read: bool) -> Result<RespReply, Failure> {
-        let mut refusal = None;
         let mut candidates = Candidates::new(&self.cluster, self.nodes());
         let idle = |node: &Node| self.idle.borrow_mut().get_mut(&node.id)?.pop();
         while let Some((node, mut client)) = candidates.next(idle).await {
             match call_while_alive(&self.cluster, (&node, &mut client), args, Duration::ZERO).await
             {
                 Ok(RespReply::Error(text)) if ErrorCode::Loading.matches(&text) => {}
-                // A node of release 0.6.0 or earlier does not delegate a transaction that it cannot run.
-                Ok(RespReply::Error(text)) if text == UNKNOWN_AT_NODE => {
-                    refusal = Some(text);
-                }
                 Ok(answer) => {
                     self.last.set(Some(node.id));
                     // The node may be partitioned from the others, so a retry starts elsewhere.
@@ -205,7 +199,7 @@ impl RemoteCluster {
             }
         }
         let unreachable = "NOQUORUM - not applied: no node of the cluster answers";
-        Err(refusal.or(candidates.denial).map_or(unreachable.into(), Failure::from))
+        Err(candidates.denial.map_or(unreachable.into(), Failure::from))
     }
 
     /// Watches an entity over a dedicated connection, and fails over from node to node.

@@ -287,7 +287,7 @@ pub(crate) fn shortened(text: &str, chars_max: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::entity::{EntityTypes, topics, unknown_message};
+    use crate::entity::{EntityTypes, unknown_message};
     use proptest::{collection::vec, prelude::*, sample::select};
 
     #[test]
@@ -312,7 +312,7 @@ mod tests {
             ("LOADING the node is starting", Unavailable),
             ("no answer in time", Unavailable),
             (DISABLED, Unavailable),
-            (topics::DISABLED, Unavailable),
+            (&DISABLED.replace("entities", "topics"), Unavailable),
             (&at_entity("cart/a", TABLES_DISABLED), Unavailable),
             ("OOM command not allowed", DiskFull),
             (OUTDATED, Fenced),

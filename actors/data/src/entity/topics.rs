@@ -19,8 +19,6 @@ pub(crate) const PUBLISH: &str = "entity|publish";
 /// `KEY AFTER`: see [`messages`].
 pub(crate) const MESSAGES: &str = "entity|messages";
 
-pub const DISABLED: &str = "REFUSED - not applied: topics are disabled until every node has reported a version that supports them";
-
 #[must_use]
 pub fn key(topic: &str, name: &str) -> Key {
     Key::from(format!("{TOPIC_TYPE}/{topic}/{name}").as_str())

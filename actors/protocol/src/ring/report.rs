@@ -29,7 +29,7 @@ pub struct NodeReport {
     /// The registered entity types.
     pub entity_types: Vec<String>,
     /// The bytes of large collections, by the last ring position of each small interval that has
-    /// any. An empty map is left out of the message, which earlier releases can then read.
+    /// any. An empty map is left out of the message.
     #[serde(skip_serializing_if = "BTreeMap::is_empty", with = "trailing_map")]
     pub paged_bytes: BTreeMap<u64, u64>,
 }

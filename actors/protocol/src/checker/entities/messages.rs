@@ -71,7 +71,6 @@ impl EntityMessages {
         let mut messages = EntityMessages::default();
         for (index, run) in trace.runs.iter().enumerate() {
             if run.span == SpanId::NONE {
-                // Messages have no spans until all nodes have reported their versions.
                 let action = EntityAction::Message { runs: vec![index], reply: None, once: None };
                 messages
                     .add(&run.key, EntityOp { call: run.at, end: None, action, operation: None });
