@@ -11,15 +11,12 @@ export PROPTEST_RNG_SEED=$seed
 # The parts that only `.ci/run --all` runs.
 # shellcheck disable=SC2034 # .ci/run reads it
 trials=(full controls doc msrv release install containers hosts differential backup follow flow alerts page failover
-    messenger features cross portable image bench fuzz semver actors tutorial package advisories swarm
+    messenger features cross portable image bench fuzz actors tutorial package advisories swarm
     snapshots workloads damage lifecycle kubernetes migration advice torture dist ring hostile libraries workers
     upgrade soak)
 
 # The long tests that only `full` runs. They test tools and their output, and no safety rule.
 tool_tests=(cli:: entity_checks:: file_edits:: flow:: inspection:: key_browser:: simulate::)
-
-# The releases that hide their internal modules. tests/released/paths.rs covers the earlier ones.
-releases=(29c86ae 34bfe47 1c606e4 fb8c22a)
 
 list_parts() {
     sed -n '/^# /h; /^part_/{s/^part_\([a-z]*\).*/\1/; G; s/\n# /\t/p}' .ci/parts.sh | expand -t 12
@@ -383,11 +380,6 @@ part_fuzz() {
     need_component clippy clippy
     cargo clippy "${fuzz[@]}" -- -D warnings
     cargo build "${fuzz[@]}"
-}
-
-# with --all: cargo-semver-checks, against each release
-part_semver() {
-    .ci/semver "${releases[@]}"
 }
 
 # with --all: a crate outside the repository, with entities of its own

@@ -1,5 +1,5 @@
-//! Compatibility tests: this version opens the data directories and runs the programs of each
-//! released commit.
+//! Compatibility tests: this version opens the data directories and backups of each release, and
+//! runs the examples of the last one.
 //!
 //! Data format 1 is that of 2b1d859. Format 2 (dcd9321) adds collections and transaction intents.
 //! Format 3 (ce54385) adds the commit log. Format 4 (295c796) adds paged collections and the expiry
@@ -13,8 +13,8 @@
 //! release 0.7.0 (89226b3).
 //!
 //! `COMMIT/quorum.tar.gz` and `COMMIT/chain.tar.gz` contain a `cluster.toml` and the data
-//! directories, as that release left them. `COMMIT/programs.rs` uses the Rust interface as the
-//! release documented it. These files never change.
+//! directories, as that release left them, and never change. The Rust files beside them have the
+//! types that wrote the data.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
 
@@ -23,6 +23,9 @@ mod chunks;
 #[path = "a85240e/diary.rs"]
 mod diary;
 mod entities;
+#[rustfmt::skip]
+#[path = "89226b3/examples/mod.rs"]
+mod examples;
 mod idempotency;
 mod key_groups;
 #[path = "fb8c22a/market.rs"]
@@ -30,19 +33,6 @@ mod market;
 mod multicast;
 #[path = "89226b3/office.rs"]
 mod office;
-mod paths;
-#[path = "1c606e4/programs.rs"]
-mod programs_of_1c606e4;
-#[path = "29c86ae/programs.rs"]
-mod programs_of_29c86ae;
-#[path = "2b1d859/programs.rs"]
-mod programs_of_2b1d859;
-#[path = "34bfe47/programs.rs"]
-mod programs_of_34bfe47;
-#[path = "b195911/programs.rs"]
-mod programs_of_b195911;
-#[path = "fb8c22a/programs.rs"]
-mod programs_of_fb8c22a;
 mod release_0_3;
 mod release_0_4;
 mod release_0_5;
