@@ -70,6 +70,7 @@ mod api;
 mod backup;
 #[cfg(feature = "cli")]
 mod cli;
+pub mod entity;
 #[cfg(test)]
 mod fake_server;
 #[doc(hidden)]
@@ -89,6 +90,12 @@ mod seeds;
 #[doc(hidden)]
 pub mod server;
 pub mod types;
+
+/// An import of `entity` names both the macro and the internal module. Through a glob, this crate's
+/// own module shadows the latter.
+mod macros {
+    pub use simpledynamo_actors::entity;
+}
 
 /// Compiles and runs the examples of `docs/actors.md`.
 #[cfg(doctest)]
@@ -134,19 +141,16 @@ pub use api::{
 pub use cli::program;
 /// The result of [`WorkflowCx::race`].
 pub use futures::future::Either;
+pub use macros::*;
 pub use simpledynamo_actors::entity::workflow::{
     Run, RunOutput, RunStatus, Signal, Step, Workflow, WorkflowCx, WorkflowError, WorkflowErrorKind,
 };
-pub use simpledynamo_actors::{
-    entity,
-    entity::{
-        Answer, Cx, DryRuns, Entity, Handle, Job, JobAnswer, JobFailure, JobFailureKind, JobId,
-        Loaded, Look, Published, Rows, SelfRestart, Table, TableKey, Topic, TopicGap, Unloaded,
-    },
+pub use simpledynamo_actors::entity::{
+    Answer, Cx, DryRuns, Entity, Handle, Job, JobAnswer, JobFailure, JobFailureKind, JobId, Loaded,
+    Look, Published, Rows, SelfRestart, Table, TableKey, Topic, TopicGap, Unloaded,
 };
 #[doc(hidden)]
-pub use simpledynamo_config::{self as config, common, tls, users};
-use simpledynamo_config::{catalog, client};
+pub use simpledynamo_config::{self as config, common, tls};
+use simpledynamo_config::{catalog, client, users};
 pub use simpledynamo_data::entity::FailureKind;
-#[doc(hidden)]
-pub use simpledynamo_resp as resp;
+use simpledynamo_resp as resp;

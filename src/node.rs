@@ -5,22 +5,16 @@
 
 #[doc(inline)]
 pub use simpledynamo_actors::{
-    bridge::{
-        BridgeHandle,
-        net::{Net, Tcp},
-    },
-    common::{clock::Clock, metrics::Metrics, peer_status::PeerStatuses, shards::Shards},
-    flow::{Reader, delivery::observe},
-    messages,
+    bridge::net::Tcp,
+    flow::delivery::observe,
     node::{StartError, Stopper, start},
     settings,
-    storage::StoreError,
 };
-#[doc(inline)]
-pub use simpledynamo_data::value::field_expiry::Expiration;
-#[doc(inline)]
-pub use simpledynamo_protocol::{
-    record::dedup::OpId,
-    ring::availability::Unserved,
-    time::{Now, Time},
-};
+
+/// The handle of a running node, and the message with which an actor sends it a command.
+pub mod messages {
+    #[doc(inline)]
+    pub use simpledynamo_actors::messages::{Completed, Execute, NodeHandle};
+    #[doc(inline)]
+    pub use simpledynamo_protocol::routing::Verdict;
+}

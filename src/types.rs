@@ -1,5 +1,5 @@
-//! The types that the [harness](crate::harness) and the functions of [`entity`](mod@crate::entity)
-//! take and return, so that a program needs no other package of this project.
+//! The types that the [harness](crate::harness) takes and returns, so that a program needs no other
+//! package of this project.
 //!
 //! ```
 //! use simpledynamo::{
@@ -15,11 +15,8 @@
 pub use simpledynamo_actors::settings::Replication;
 #[doc(inline)]
 pub use simpledynamo_data::{
-    entity::{BodyForm, EntitySnapshot, EntitySummary, Handler, MessageStats, Waiter},
-    operation::{
-        Command, Condition, ExpireIf, Expiry, Reply, TtlUnit, TxnReply, TxnStep, TypedCommand,
-    },
-    value::{CollectionType, Datum, Key, Value, WallMillis, placement::Placement},
+    operation::{Command, Condition, ExpireIf, Expiry, Reply, TtlUnit, TypedCommand},
+    value::{Key, Value, WallMillis},
 };
 #[doc(inline)]
 pub use simpledynamo_protocol::{
@@ -27,10 +24,7 @@ pub use simpledynamo_protocol::{
         Report, Violation,
         history::{History, Operation, Outcome},
     },
-    record::{
-        Record,
-        ballot::{Ballot, Stamp},
-    },
+    record::ballot::Stamp,
     ring::{
         NodeId, Position, RangeId, Ring,
         map::{Move, MovePhase, NodeAddresses, NodeState, Range, RingMap, RingNode},

@@ -15,6 +15,8 @@
 //!
 //! Applications define their own replicated actors with [`mod@entity`]. The feature `harness` adds
 //! the module `harness`, which runs whole nodes with simulated time, network and faults.
+//!
+//! This package is internal: any release may change it. Programs depend on `simpledynamo`.
 
 #[doc(hidden)]
 pub mod backup;
@@ -29,7 +31,6 @@ pub mod detector;
 pub mod entity;
 #[doc(hidden)]
 pub mod execution;
-mod former_paths;
 #[cfg(feature = "harness")]
 pub mod harness;
 #[doc(hidden)]
@@ -53,8 +54,6 @@ mod seeds;
 #[doc(hidden)]
 pub mod transaction;
 
-#[doc(hidden)]
-pub use former_paths::*;
 #[doc(hidden)]
 pub use simpledynamo_base::platform;
 #[doc(inline)]

@@ -10,6 +10,8 @@
 //!
 //! The public modules are the other parts that the servers and the command line share. None of them
 //! starts a node or listens for clients.
+//!
+//! This package is internal: any release may change it. Programs depend on `simpledynamo`.
 
 #![allow(missing_docs, reason = "only the other packages of the workspace use this one")]
 #![cfg_attr(

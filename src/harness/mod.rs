@@ -49,11 +49,17 @@ pub use deploy::Version;
 pub use scenario::Scenario;
 #[doc(inline)]
 pub use simpledynamo_actors::entity::testing::{Effects, HandlerTest, Tables, TimerEffect};
-pub use simpledynamo_actors::harness::*;
+pub use simpledynamo_actors::harness::{
+    Asker, Asking, Beside, Client, Clients, Clocks, Cluster, Command, Config, Disk, DiskFaults,
+    Failure, Faults, Held, Id, Key, LinkFaults, Mix, Pairs, Partition, Restart, RingChange, Rng,
+    Running, Sim, Trigger, When, World, events, message, ms, play, sim,
+};
 pub use simulation::Simulation;
 pub use snapshot::Entities;
 /// Waits in simulated time, in a session or a job.
 pub use tokio::time::{sleep, timeout};
+
+use simpledynamo_actors::harness::{WALL_START, seed_or};
 
 /// Compiles and runs the examples of `docs/entity-tests.md`.
 #[cfg(doctest)]

@@ -23,6 +23,8 @@
 //! ```
 //!
 //! `KEYS`, `SCAN` and a large `SORT` work key by key, and are not atomic.
+//!
+//! This package is internal: any release may change it. Programs depend on `simpledynamo`.
 
 #![allow(missing_docs, reason = "only the other packages of the workspace use this one")]
 

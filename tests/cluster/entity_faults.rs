@@ -4,8 +4,9 @@
 use serde::{Deserialize, Serialize};
 use simpledynamo::{
     Answer, Cx, Failed, Handle, JobCx, Ring, entity,
-    harness::{Entities, Failure, Rng, Simulation, ms, sleep, swarm::Case},
+    harness::{Entities, Failure, Rng, Simulation, ms, sleep},
 };
+use simpledynamo_actors::harness::swarm::Case;
 use std::{cell::Cell, collections::BTreeSet, rc::Rc, time::Duration};
 
 #[derive(Default, Serialize, Deserialize)]

@@ -159,7 +159,7 @@ fn the_runtime_has_the_documented_layers() {
         row.unwrap_or_else(|| panic!("docs/architecture.md has no layer for {module}"))
     };
     let mut imports = imports("actors/src");
-    imports.retain(|module, _| !matches!(module.as_str(), "self" | "former_paths"));
+    imports.retain(|module, _| module != "self");
     assert!(imports["detector"].contains_key("messages"), "{imports:?}");
     assert!(imports["replica"].contains_key("storage"), "{imports:?}");
     let mut upward = Vec::new();

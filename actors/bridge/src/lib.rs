@@ -19,6 +19,8 @@
 //!
 //! See [`hello`] for the limits of authentication, and [`link`] for when messages are dropped. [`flow`]
 //! records the messages.
+//!
+//! This package is internal: any release may change it. Programs depend on `simpledynamo`.
 
 #![allow(missing_docs, reason = "only the other packages of the workspace use this one")]
 

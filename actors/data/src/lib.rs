@@ -18,34 +18,27 @@
 //! | `types` | list, set, sorted set, hash, stream and entity; the B+tree of large collections |
 //! | [`value`] | keys, stored values, pages, transaction intents, numbered databases |
 //! | `common` | argument parsing, numbers, glob patterns, an RNG |
+//!
+//! This package is internal: any release may change it. Programs depend on `simpledynamo`.
 
+#![doc(hidden)]
 #![cfg_attr(
     not(feature = "lua"),
     allow(dead_code, unused_imports, reason = "the full build finds unused code")
 )]
 
-#[doc(hidden)]
 pub mod acl;
-#[doc(hidden)]
 pub mod commands;
-#[doc(hidden)]
 pub mod common;
-#[doc(hidden)]
 pub mod dispatch;
-#[doc(hidden)]
 pub mod entity;
-mod former_paths;
-#[doc(hidden)]
 pub mod frame;
-#[doc(hidden)]
 pub mod fuzz;
 pub mod operation;
-#[doc(hidden)]
 pub mod rdb;
 #[cfg(test)]
 #[path = "../../../tests/seeds/mod.rs"]
 mod seeds;
-#[doc(hidden)]
 pub mod types;
 pub mod value;
 
@@ -56,5 +49,3 @@ pub use dispatch::exec::{
     WatchedKey, arguments as exec_arguments, group::arguments as group_arguments,
     refused as refused_in_exec, shared_arguments as shared_exec_arguments,
 };
-#[doc(hidden)]
-pub use former_paths::*;

@@ -8,6 +8,8 @@
 //! A thread-local variable selects the sink, so that several nodes in one process have separate
 //! logs. A record from a thread without a sink goes to all sinks, because a node also logs on
 //! threads that it has not started. Simulated nodes therefore have a [`SimulationSink`].
+//!
+//! This package is internal: any release may change it. Programs depend on `simpledynamo`.
 
 mod target;
 

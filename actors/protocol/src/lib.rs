@@ -26,47 +26,29 @@
 //! | [`record`] | a key's replicated state: stamp, contents, deduplication table |
 //! | `ring` | consistent hashing, the ring map and its changes, quorums, chain configurations |
 //! | [`command`] | operations on one key, from `simpledynamo-data` |
+//!
+//! This package is internal: any release may change it. Programs depend on `simpledynamo`.
 
-#[doc(hidden)]
+#![doc(hidden)]
+
 pub mod backup;
-#[doc(hidden)]
 pub mod chain;
-#[doc(hidden)]
 pub mod checker;
-#[doc(hidden)]
 pub mod clients;
-#[doc(hidden)]
 pub mod codec;
 pub mod command;
-#[doc(hidden)]
 pub mod effect;
-#[doc(hidden)]
 pub mod execution;
-mod former_paths;
 pub mod message;
-#[doc(hidden)]
 pub mod names;
-#[doc(hidden)]
 pub mod node;
-#[doc(hidden)]
 pub mod outcome;
-#[doc(hidden)]
 pub mod overload;
-#[doc(hidden)]
 pub mod pages;
 pub mod record;
-#[doc(hidden)]
 pub mod register;
-#[doc(hidden)]
 pub mod ring;
-#[doc(hidden)]
 pub mod routing;
-#[doc(hidden)]
 pub mod singleton;
-#[doc(hidden)]
 pub mod time;
-#[doc(hidden)]
 pub mod transaction;
-
-#[doc(hidden)]
-pub use former_paths::*;

@@ -32,13 +32,6 @@ pub use simpledynamo_protocol::routing::Verdict;
 #[doc(hidden)]
 pub use submission::{Entry, Routers, Submission};
 
-// The paths of release 0.2.0.
-#[doc(hidden)]
-pub use self::{
-    Broadcast as TellAll, ExportKeys as AskChosen, ExportPage as ChosenPage, Liveness as Standing,
-    RequestStats as RequestFigures,
-};
-
 use crate::{
     bridge::{Counters, LinkStats},
     common::{

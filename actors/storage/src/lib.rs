@@ -19,6 +19,8 @@
 //!
 //! Reads may see a batch shortly before `commit` returns, but never before it is durable (with
 //! [`Durability::Os`]: before it is in the page cache).
+//!
+//! This package is internal: any release may change it. Programs depend on `simpledynamo`.
 
 #![allow(missing_docs, reason = "only the other packages of the workspace use this one")]
 
@@ -66,15 +68,11 @@ pub use kept::{kept_stores, open_kept};
 pub use open::{NodeStore, StoreOptions};
 pub use restore::{Restore, Restored};
 pub use row::check_key;
-#[doc(hidden)]
 pub use row::{fuzz, fuzz_seed};
 pub use set_aside::{damaged_stores, newest_unrestored, restored_marker};
 pub use volatile::{CommitFault, VolatileStore};
 
-// The paths of release 0.2.0.
-#[doc(hidden)]
-pub use simpledynamo_base::settings::{Durability, SyncMethod};
-
+use simpledynamo_base::settings::Durability;
 use simpledynamo_protocol::{
     chain,
     effect::Write,
@@ -148,19 +146,16 @@ pub trait Store: Send + Sync + 'static {
     ///
     /// # Errors
     /// As [`Store::get`].
-    #[doc(hidden)]
     fn get_by_key(&self, key: &Key) -> Result<Option<Record>, StoreError> {
         self.get(key)
     }
 
     /// Whether point reads spend enough time waiting for the disk to justify offloading them.
-    #[doc(hidden)]
     fn waits_for_disk(&self) -> bool {
         false
     }
 
     /// The time that a read takes on a simulated disk, which has no threads.
-    #[doc(hidden)]
     fn simulated_latency(&self) -> Option<std::time::Duration> {
         None
     }
@@ -238,7 +233,6 @@ pub trait Store: Send + Sync + 'static {
         0
     }
 
-    #[doc(hidden)]
     fn memory(&self) -> StoreMemory {
         StoreMemory::default()
     }

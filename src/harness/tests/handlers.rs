@@ -2,8 +2,7 @@
 
 use super::shop::{Ledger, ORDERS, Order, Record, Restock, new, old};
 use crate::{
-    Answer, Cx, Handle, Look, entity,
-    entity::Published,
+    Answer, Cx, Handle, Look, Published, entity,
     harness::{HandlerTest, ms},
 };
 use serde::{Deserialize, Serialize};
@@ -125,8 +124,8 @@ fn the_seed_determines_random_numbers() {
 
 #[test]
 fn a_job_keeps_its_names_beside_another_version_of_its_function() {
-    entity::register_job::<old::Parcel>("parcel");
-    entity::register_job::<String>("parcel");
+    simpledynamo_actors::entity::register_job::<old::Parcel>("parcel");
+    simpledynamo_actors::entity::register_job::<String>("parcel");
     let (_, effects) = HandlerTest::new("a", old::Shop::default()).handle(Order(7)).unwrap();
     assert_eq!(effects.jobs::<new::Parcel>("parcel")[0].order, 7);
 }

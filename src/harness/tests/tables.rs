@@ -159,7 +159,9 @@ fn a_renamed_entity_has_its_own_pages_and_a_deleted_one_has_none() {
     let rename = Command::Call(TypedCommand::new(&["RENAME", "store/a", "store/b"], 0));
     assert_eq!(run(("store/a".into(), rename)), (Outcome::Reply(Reply::Ok), 0, pages));
     let total = run(entity::look::<Store, _>("b", &Total).unwrap()).0;
-    assert!(matches!(total, Outcome::Reply(Reply::Bulk(it)) if entity::reply(&it) == Ok(60_u64)));
+    assert!(
+        matches!(total, Outcome::Reply(Reply::Bulk(it)) if simpledynamo_actors::entity::reply(&it) == Ok(60_u64))
+    );
     let delete = simpledynamo_data::entity::delete(&"store/b".into());
     assert_eq!(run(("store/b".into(), delete)), (Outcome::Reply(Reply::Int(1)), 0, 0));
 }

@@ -43,10 +43,6 @@ mod reconfigure;
 mod state_transfer;
 mod write;
 
-// The path of release 0.2.0.
-#[doc(hidden)]
-pub use crate::message::chain as wire;
-
 use crate::{
     command::Context,
     effect::{Effect, Effects, Write},

@@ -41,13 +41,6 @@ pub use ring::*;
 pub use rounds::*;
 pub use table::{Message, MessageClass, MessageKind};
 
-// The paths of release 0.2.0.
-#[doc(hidden)]
-pub use self::{MessageClass as Family, QueryId as Ask, StoredRecord as Held};
-// With a hidden path, cargo-semver-checks would take the trait for sealed.
-#[doc(no_inline)]
-pub use self::MessageKind as Kind;
-
 use crate::ring::NodeId;
 use serde::{Deserialize, Serialize};
 use std::fmt;
