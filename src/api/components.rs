@@ -49,7 +49,7 @@ macro_rules! registration_methods {
             F: Fn(I, $crate::JobCx) -> D + Send + 'static,
             D: Future<Output = Result<O, $crate::JobError>> + 'static,
         {
-            let name = simpledynamo_data::entity::typed_jobs::stored_name(job.name());
+            let name = simpledynamo_data::entity::jobs::stored_name(job.name());
             self.change(|all| all.jobs.add(name, function))
         }
 

@@ -4,7 +4,6 @@ use super::{CopyCounts, DumpedKey, digest::KeyDigest, pipeline::Pipeline};
 use crate::{client::Reply, local::failure::Failure};
 use simpledynamo_actors::common::clock::Clock;
 use simpledynamo_data::{
-    entity::pause::is_paused,
     rdb,
     types::{KeyData, LiveKey},
 };
@@ -73,7 +72,7 @@ fn is_restored(dumped: &DumpedKey, dump: Vec<u8>, expires_at: Option<u64>) -> Op
     let stored = rdb::restore(&dump.into()).ok()?;
     // Only a restore pauses an entity, which may have handled messages since.
     if let KeyData::Entity(entity) = &stored {
-        return Some(is_paused(entity));
+        return Some(entity.is_paused);
     }
     let wanted = match &dumped.paged {
         Some(paged) => LiveKey::of(paged)?.content,

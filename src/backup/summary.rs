@@ -3,7 +3,7 @@
 use super::{BackupInput, RestorePhase, catalog, file::BackupReader, follow::UnfinishedImport};
 use crate::{catalog::CatalogBackup, common::out, local::failure::Failure};
 use simpledynamo_data::{
-    entity::pause::{self, RESTORE_KEY},
+    entity::pause::RESTORE_KEY,
     rdb::{self, FileEntry},
     types::KeyData,
 };
@@ -93,7 +93,7 @@ impl FileSummary {
             return Ok(None);
         }
         if let KeyData::Entity(entity) = &mut entry.content {
-            pause::resume(Rc::make_mut(entity));
+            Rc::make_mut(entity).is_paused = false;
         }
         match self.import {
             Some(import) => import.finish(entry),

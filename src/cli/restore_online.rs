@@ -168,7 +168,7 @@ impl OnlineRestore<'_> {
                             has_full_entity |= is_full;
                             if is_full && pass == RestorePass::Stop {
                                 entity.outbox.clear();
-                                entity.timers.clear();
+                                entity.stop_waiting();
                                 pause::pause_within(entity, bytes_max);
                             }
                             let last =

@@ -10,7 +10,7 @@ use simpledynamo_data::common::failure::FailureText;
 use simpledynamo_data::entity::topics::is_topic;
 use simpledynamo_data::entity::{
     BodyForm, DeadLetter, DeliveryKind, EntityTypes, Handling, HandlingError, SpanId, Waiter, jobs,
-    names, typed_jobs,
+    names,
 };
 use simpledynamo_protocol::{
     checker::{
@@ -153,7 +153,7 @@ impl Checks {
                 (Some((name, _)), _) if self.job_names.iter().any(|known| known == name) => {
                     continue;
                 }
-                (Some((name, _)), _) => match name.strip_prefix(typed_jobs::NAME_PREFIX) {
+                (Some((name, _)), _) => match name.strip_prefix(jobs::NAME_PREFIX) {
                     Some(name) => (format!("the job \"{name}\""), "worker"),
                     None => (format!("the job \"{name}\""), "job"),
                 },

@@ -218,12 +218,8 @@ impl Entities {
 }
 
 fn decode<E: Entity>(state: &VersionedState) -> E {
-    let snapshot = EntitySnapshot {
-        version: 0,
-        type_version: state.version,
-        state: state.bytes.clone(),
-        spans: Default::default(),
-    };
+    let snapshot =
+        EntitySnapshot { version: 0, type_version: state.version, state: state.bytes.clone() };
     entity::state(&snapshot).unwrap_or_else(|why| panic!("{why}"))
 }
 

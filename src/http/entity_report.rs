@@ -8,10 +8,11 @@ use serde::{Deserialize, Serialize};
 use simpledynamo_actors::entity::payload::{Payload, clipped};
 use simpledynamo_data::{
     entity::{
-        DeliveryKind, END_TIMER, EntityTypes, OutgoingMessage, SpanId, Timer, jobs, names, pause,
-        subscriptions::Cursor, topics, typed_jobs,
+        DeliveryKind, EntityTypes, OutgoingMessage, ScheduledEnd, SpanId, Subscription, Timer,
+        jobs::{self, JobRequest},
+        names,
     },
-    types::{StoredEntity, entity::DeliveryState},
+    types::entity::{DeliveryState, OpenJob, StoredEntity, StoredJob},
 };
 
 const STATE_BYTES_MAX: usize = 64 * 1024;
@@ -127,7 +128,7 @@ pub(super) fn name(bytes: &[u8]) -> String {
 }
 
 fn job_name(key: &[u8]) -> Option<String> {
-    Some(name(jobs::names(key)?.0.trim_start_matches(typed_jobs::NAME_PREFIX).as_bytes()))
+    Some(name(jobs::names(key)?.0.trim_start_matches(jobs::NAME_PREFIX).as_bytes()))
 }
 
 impl<T> Listed<T> {
@@ -145,14 +146,24 @@ impl Tries {
 
 impl TimerReport {
     fn of(timer: &Timer) -> TimerReport {
-        let message = if timer.name == END_TIMER { &timer.name } else { &timer.message };
         TimerReport {
             name: (!timer.name.is_empty()).then(|| name(&timer.name)),
-            message: name(message),
+            message: name(&timer.message),
             payload: Payload::of_value(&timer.body, PAYLOAD_BYTES_MAX),
             due: timer.at,
             period_millis: (timer.period > 0).then_some(timer.period),
             tries: Tries::of(timer.delivery),
+        }
+    }
+
+    fn of_end(ScheduledEnd { at, delivery }: ScheduledEnd) -> TimerReport {
+        TimerReport {
+            name: Some(ScheduledEnd::LABEL.to_owned()),
+            message: ScheduledEnd::LABEL.to_owned(),
+            payload: Payload::of_value(&[], PAYLOAD_BYTES_MAX),
+            due: at,
+            period_millis: None,
+            tries: Tries::of(delivery),
         }
     }
 }
@@ -162,7 +173,7 @@ impl MessageReport {
         let OutgoingMessage { to, message, body, not_before, delivery, .. } = outgoing;
         let job = job_name(to);
         let kind = if job.is_some() { DeliveryKind::Job } else { outgoing.kind };
-        let is_cancellation = job.is_some() && message == typed_jobs::CANCEL;
+        let is_cancellation = JobRequest::of(outgoing) == Some(JobRequest::Cancel);
         MessageReport {
             kind: if is_cancellation { "cancel" } else { kind.name() }.to_owned(),
             to: name(to),
@@ -175,22 +186,22 @@ impl MessageReport {
 }
 
 impl SubscriptionReport {
-    fn of(timer: &Timer) -> SubscriptionReport {
+    fn of(subscription: &Subscription) -> SubscriptionReport {
         SubscriptionReport {
-            topic: name(&timer.name),
-            message: name(&timer.message),
-            position: Cursor::of(timer).unwrap_or_default().position,
-            tries: Tries::of(timer.delivery),
+            topic: name(&subscription.topic),
+            message: name(&subscription.message),
+            position: subscription.position,
+            tries: Tries::of(subscription.delivery),
         }
     }
 }
 
 impl JobReport {
-    fn of(open: &Timer) -> JobReport {
+    fn of(open: &OpenJob) -> JobReport {
         JobReport {
-            name: job_name(&open.name).unwrap_or_default(),
-            key: name(&open.name),
-            stored_key: open.name.clone(),
+            name: job_name(&open.key).unwrap_or_default(),
+            key: name(&open.key),
+            stored_key: open.key.clone(),
             payload: None,
             due: None,
             tries: Tries::of(open.delivery),
@@ -198,16 +209,15 @@ impl JobReport {
     }
 
     /// Adds the parts that are stored under the job's own key.
-    pub(super) fn add_record(&mut self, mut job: StoredEntity) {
-        pause::resume(&mut job);
-        let Some(timer) = job.timers.first() else { return };
-        let error = clipped(&String::from_utf8_lossy(&timer.body), PAYLOAD_BYTES_MAX);
-        self.payload = Some(Payload::of_value(&job.state, PAYLOAD_BYTES_MAX));
-        self.due = Some(timer.at);
+    pub(super) fn add_record(&mut self, stored: StoredEntity) {
+        let Some(job) = StoredJob::of(&stored) else { return };
+        let error = clipped(&String::from_utf8_lossy(&job.last_error), PAYLOAD_BYTES_MAX);
+        self.payload = Some(Payload::of_value(&job.input, PAYLOAD_BYTES_MAX));
+        self.due = Some(job.leased_until);
         self.tries = Tries {
-            tries: job.version,
+            tries: job.tries,
             last_error: Some(error).filter(|it| !it.is_empty()),
-            ..Tries::of(timer.delivery)
+            ..Tries::of(job.delivery)
         };
     }
 }
@@ -224,29 +234,36 @@ fn state(key: &[u8], entity: &StoredEntity, types: EntityTypes) -> Payload {
 impl EntityReport {
     /// Reports all that an entity's header has, which excludes rows, last errors and the records of jobs.
     pub(super) fn of(key: &[u8], mut entity: StoredEntity, types: EntityTypes, now: u64) -> Self {
-        let paused = pause::resume(&mut entity);
         entity.timers.sort_by_key(|timer| timer.at);
-        let (jobs, timers): (_, Vec<_>) =
-            entity.timers.iter().partition(|it| jobs::is_job(&it.name));
-        let (subscriptions, timers) = timers.into_iter().partition(|it| topics::is_topic(&it.name));
         let has_failed = |timer: &&Timer| timer.delivery.failures > 0;
+        let mut timers = Listed::of(entity.timers.iter().collect(), has_failed, TimerReport::of);
+        if let Some(end) = entity.scheduled_end {
+            let earlier = timers.items.partition_point(|it| it.tries.tries > 0 || it.due <= end.at);
+            timers.items.insert(earlier, TimerReport::of_end(end));
+            timers.items.truncate(LISTED_MAX);
+            timers.count += 1;
+        }
         let outgoing = entity.outbox.iter().collect();
+        let subscriptions = entity.subscriptions.iter().collect();
         EntityReport {
             version: entity.version,
             state: (!entity.has_ended).then(|| state(key, &entity, types)),
-            paused,
+            paused: entity.is_paused,
             now,
             tables: Vec::new(),
-            timers: Listed::of(timers, has_failed, TimerReport::of),
+            timers,
             outgoing: Listed::of(outgoing, |it| it.not_before > 0, MessageReport::of),
-            subscriptions: Listed::of(subscriptions, has_failed, SubscriptionReport::of),
-            jobs: Listed::of(jobs, has_failed, JobReport::of),
+            subscriptions: Listed::of(
+                subscriptions,
+                |it| it.delivery.failures > 0,
+                SubscriptionReport::of,
+            ),
+            jobs: Listed::of(entity.open_jobs.iter().collect(), |_| false, JobReport::of),
             warnings: Vec::new(),
         }
     }
 
-    /// The entries that have failed, and whose last error is not known yet. A message that waits for
-    /// an upgrade has an error and a backoff, although its tries do not count.
+    /// The entries that have failed, and whose last error is not known yet.
     pub(super) fn without_error(&mut self) -> impl Iterator<Item = &mut Tries> {
         let timers = self.timers.items.iter_mut().map(|it| &mut it.tries);
         let subscriptions = self.subscriptions.items.iter_mut().map(|it| &mut it.tries);
@@ -260,7 +277,6 @@ impl EntityReport {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use simpledynamo_data::entity::subscriptions;
 
     #[test]
     fn a_report_is_bounded_and_lists_the_failed_entries_first() {
@@ -289,14 +305,14 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_changes_no_time_and_no_position() {
-        let subscription = subscriptions::timer(b"@topic/t/a", "M", Some(4));
-        let timers = vec![Timer { at: 7, ..Timer::default() }, subscription];
-        let mut entity = StoredEntity { timers, ..StoredEntity::default() };
-        pause::pause(&mut entity);
-        let report = EntityReport::of(b"a/b", entity, EntityTypes::NONE, 0);
-        assert!(report.paused);
-        assert_eq!((report.timers.count, report.timers.items[0].due), (1, 7));
-        assert_eq!(report.subscriptions.items[0].position, 4);
+    fn a_scheduled_end_is_listed_among_the_timers() {
+        let entity = StoredEntity {
+            timers: [9, 5].map(|at| Timer { at, ..Timer::default() }).into(),
+            scheduled_end: Some(ScheduledEnd { at: 7, ..ScheduledEnd::default() }),
+            ..StoredEntity::default()
+        };
+        let timers = EntityReport::of(b"a/b", entity, EntityTypes::NONE, 0).timers;
+        let listed = Vec::from_iter(timers.items.iter().map(|it| (it.due, &*it.message)));
+        assert_eq!((timers.count, listed), (3, vec![(5, ""), (7, "@end"), (9, "")]));
     }
 }

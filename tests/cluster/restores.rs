@@ -3,7 +3,7 @@
 
 use crate::support::{LocalNodes, RespConnection, until};
 use simpledynamo_data::{
-    entity::{OutgoingMessage, Timer, pause::RESTORE_KEY, subscriptions},
+    entity::{OutgoingMessage, Subscription, Timer, pause::RESTORE_KEY},
     rdb,
     types::{KeyData, StoredEntity},
 };
@@ -22,7 +22,12 @@ fn busy_entity(state_bytes: usize) -> KeyData {
     let entity = StoredEntity {
         state: vec![1; state_bytes].into(),
         outbox: [message.clone(), message].into(),
-        timers: vec![timer, subscriptions::timer(b"@topic/t/a", "M", Some(3))],
+        timers: vec![timer],
+        subscriptions: vec![Subscription {
+            topic: "@topic/t/a".into(),
+            position: 3,
+            ..Default::default()
+        }],
         ..StoredEntity::default()
     };
     KeyData::Entity(entity.into())

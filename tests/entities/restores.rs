@@ -7,10 +7,7 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use simpledynamo::{Cx, Handle, Loaded, Look, Published, Ring, Table, Topic, entity};
 use simpledynamo_data::{
-    entity::{
-        OutgoingMessage,
-        pause::{self, RESTORE_KEY},
-    },
+    entity::{OutgoingMessage, pause::RESTORE_KEY},
     rdb,
     types::{KeyData, StoredEntity},
 };
@@ -229,7 +226,7 @@ impl Target {
                 let mut content = dump(&mut client, &format!("branch/{number}"));
                 let branch: &StoredEntity = content.collection().unwrap();
                 let has_news = !self.audit(number).0.news.is_empty();
-                has_news && branch.outbox.is_empty() && branch.timers.len() == 1
+                has_news && branch.outbox.is_empty() && branch.timers.is_empty()
             });
         }
         until("the jobs", || client.lines("KEYS @job/*").is_empty());
@@ -302,7 +299,7 @@ fn check_killed_replacement(replication: &str) {
     runtime().block_on(target.rings[0].get::<Branch>("300").ask(Report)).unwrap();
     let mut client = target.nodes.connect("1");
     let mut content = dump(&mut client, "branch/300");
-    pause::pause(Rc::make_mut(content.collection().unwrap()));
+    Rc::make_mut(content.collection::<StoredEntity>().unwrap()).is_paused = true;
     let payload = rdb::dump(&mut content).unwrap();
     assert_eq!(client.call(&[b"RESTORE", b"branch/300", b"0", &payload, b"REPLACE"]), [b"+OK"]);
     let stranger = target.lock("branch/300");

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_data::common::splitmix;
 use simpledynamo_data::entity::{
-    self, DeliveryKind, END_TIMER, Handled, Handling, Interner, OutgoingMessage, RefusalCause,
-    SpanId, Timer, jobs, subscriptions, topics, typed_jobs,
+    self, DeliveryKind, EndChange, Handled, Handling, Interner, NewSubscription, OutgoingMessage,
+    RefusalCause, SpanId, Timer, jobs, topics,
 };
 use simpledynamo_protocol::time::WallMillis;
 use std::{
@@ -148,8 +148,7 @@ impl<E: Entity> Cx<E> {
     where
         E: Handle<Published<M>> + Takes<Published<M>>,
     {
-        let message = <E as Takes<Published<M>>>::MESSAGE;
-        self.effects.timers.push(subscriptions::timer(&topic.key(name), message, None));
+        self.add_subscription(&topic.key(name), <E as Takes<Published<M>>>::MESSAGE, None);
     }
 
     /// Like [`subscribe`](Cx::subscribe), for the messages after a position. With 0, these are all
@@ -163,12 +162,19 @@ impl<E: Entity> Cx<E> {
         E: Handle<Published<M>> + Takes<Published<M>>,
     {
         let message = <E as Takes<Published<M>>>::MESSAGE;
-        self.effects.timers.push(subscriptions::timer(&topic.key(name), message, Some(position)));
+        self.add_subscription(&topic.key(name), message, Some(position));
+    }
+
+    fn add_subscription(&mut self, topic: &[u8], message: &'static str, after: Option<u64>) {
+        let topic = Bytes::copy_from_slice(topic);
+        self.effects.subscriptions.push(NewSubscription { topic, message, after });
     }
 
     /// Ends the subscription to a topic, if there is one. It delivers nothing after this message.
     pub fn unsubscribe<M: Serialize + DeserializeOwned>(&mut self, topic: Topic<M>, name: &str) {
-        self.cancel(topic.key(name).to_vec().into());
+        let topic = Bytes::copy_from_slice(&topic.key(name));
+        self.effects.subscriptions.retain(|it| it.topic != topic);
+        self.effects.unsubscribed.push(topic);
     }
 
     /// Logs a line at the level `info`, once, after the new state is committed. A handler may run
@@ -222,9 +228,7 @@ impl<E: Entity> Cx<E> {
         let position = self.effects.outbox.len();
         // `jobs::sender` expects three numbers after the entity's key.
         let id = JobId::new(name, format_args!("{}/{key}-{now}-{seed:x}-{position}", E::NAME));
-        let (outgoing, open) = typed_jobs::start(&id.0, answer, input);
-        self.effects.outbox.push(outgoing);
-        self.effects.timers.push(open);
+        self.effects.outbox.push(jobs::start(&id.0, Some(answer), input));
         id
     }
 
@@ -235,7 +239,7 @@ impl<E: Entity> Cx<E> {
         if owner.and_then(|key| entity::names(key.as_bytes())) != Some((E::NAME, &self.key)) {
             return self.fail(format!("the job {job} belongs to another entity"));
         }
-        self.effects.outbox.push(typed_jobs::cancellation(&job.0));
+        self.effects.outbox.push(jobs::cancellation(&job.0));
     }
 
     /// Like [`start_job`](Cx::start_job), for a job without a declaration and without an answer.
@@ -249,8 +253,7 @@ impl<E: Entity> Cx<E> {
         if name.contains('/') {
             self.fail(format!("\"{name}\" is not a valid job name: it must not contain a slash"));
         }
-        let to = jobs::address(name).into();
-        self.effects.outbox.push(OutgoingMessage { to, body, ..OutgoingMessage::default() });
+        self.effects.outbox.push(jobs::start(&jobs::address(name), None, body));
     }
 
     /// Sets a timer: this entity handles `message` exactly once, after `span`. The timer is stored
@@ -295,7 +298,8 @@ impl<E: Entity> Cx<E> {
                 "\"{name}\" is not a valid timer name: it is empty or starts with @"
             ));
         }
-        self.cancel(name.to_owned().into());
+        self.effects.timers.retain(|timer| timer.name != name);
+        self.effects.cancelled_timers.push(name.to_owned().into());
     }
 
     /// Deletes this entity's state, rows, timers and subscriptions when the handler returns. Its
@@ -307,14 +311,12 @@ impl<E: Entity> Cx<E> {
     /// Lets this entity [`end`](Cx::end) after `span`. Each call replaces the earlier one, so an
     /// entity that calls it for every message expires once it is idle.
     pub fn end_after(&mut self, span: Duration) {
-        self.cancel_end();
-        let (at, name) = (self.time_after(span), END_TIMER.into());
-        self.effects.timers.push(Timer { at, name, ..Timer::default() });
+        self.change_end(EndChange::At(self.time_after(span)));
     }
 
     /// Undoes [`end_after`](Cx::end_after).
     pub fn cancel_end(&mut self) {
-        self.cancel(END_TIMER.into());
+        self.change_end(EndChange::Cancel);
     }
 
     /// Refuses the message: the handler's changes and reply are discarded, and the sender is told
@@ -328,9 +330,11 @@ impl<E: Entity> Cx<E> {
         self.refusal.get_or_insert((why, RefusalCause::UnknownName));
     }
 
-    fn cancel(&mut self, name: Bytes) {
-        self.effects.timers.retain(|timer| timer.name != name);
-        self.effects.cancelled.push(name);
+    fn change_end(&mut self, change: EndChange) {
+        self.effects.end_change = change;
+        for timer in &mut self.effects.timers {
+            timer.precedes_end = change != EndChange::Cancel;
+        }
     }
 
     fn timer<M: Serialize>(&mut self, span: Duration, message: &M) -> Option<Timer>

@@ -3,7 +3,7 @@
 use super::{Unwritable, encoding};
 use serde::{Deserialize, Deserializer, Serialize, de, de::DeserializeOwned};
 use simpledynamo_data::{
-    entity::{jobs, typed_jobs, typed_jobs::JobEnd},
+    entity::jobs::{self, JobEnd},
     types::tables::is_valid_name,
 };
 use std::{fmt, marker::PhantomData};
@@ -63,14 +63,14 @@ pub struct JobId(pub(super) String);
 
 impl JobId {
     pub(super) fn new(name: &str, id: fmt::Arguments<'_>) -> JobId {
-        JobId(format!("{}{id}", jobs::address(&typed_jobs::stored_name(name))))
+        JobId(format!("{}{id}", jobs::address(&jobs::stored_name(name))))
     }
 
     /// The [name](Job::name) of the job.
     #[must_use]
     pub fn name(&self) -> &str {
         let (name, _) = jobs::names(self.0.as_bytes()).unwrap_or_default();
-        name.trim_start_matches(typed_jobs::NAME_PREFIX)
+        name.trim_start_matches(jobs::NAME_PREFIX)
     }
 }
 
@@ -149,7 +149,7 @@ impl std::error::Error for JobFailure {}
 #[derive(Serialize)]
 pub(super) struct EncodedJobAnswer(pub(super) JobAnswer<Vec<u8>>);
 
-/// The runtime assembles an answer: see [`typed_jobs::answer_body`].
+/// The runtime assembles an answer: see [`jobs::answer_body`].
 impl<'de> Deserialize<'de> for EncodedJobAnswer {
     fn deserialize<D: Deserializer<'de>>(input: D) -> Result<EncodedJobAnswer, D::Error> {
         let (id, end, payload, tries) = <(JobId, usize, bytes::Bytes, u64)>::deserialize(input)?;

@@ -5,7 +5,10 @@
 use super::encoding::to_json;
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 use simpledynamo_data::entity::{
-    DeliveryKind, is_sink, jobs, subscriptions::TopicGap, topics, typed_jobs::JobEnd,
+    DeliveryKind, is_sink,
+    jobs::{self, JobEnd},
+    subscriptions::TopicGap,
+    topics,
 };
 use simpledynamo_data::value::database::Database;
 
@@ -112,7 +115,7 @@ mod tests {
     use super::*;
     use crate::entity::{check_decoding, decode_without, encoding::encode_with_defaults};
     use proptest::prelude::*;
-    use simpledynamo_data::entity::typed_jobs::answer_body;
+    use simpledynamo_data::entity::jobs::answer_body;
 
     #[derive(Serialize, Deserialize)]
     struct Card {

@@ -5,7 +5,6 @@ use crate::storage::Store;
 use simpledynamo_data::entity::{
     names, subscriptions,
     topics::{self, TopicPage},
-    typed_jobs,
 };
 use simpledynamo_data::types::StoredEntity;
 use simpledynamo_protocol::{
@@ -15,15 +14,9 @@ use simpledynamo_protocol::{
 };
 use std::collections::BTreeSet;
 
-/// Like [`Datum::due_at`], without the timers that store subscriptions and open jobs, and without
-/// the expiry of idempotency keys.
+/// Like [`Datum::due_at`], only for messages, timers and a scheduled end.
 pub(super) fn due_at(stored: &Datum) -> Option<WallMillis> {
-    let mut due = stored.due_at()?;
-    if stored.has_idempotency_tables() {
-        due = StoredEntity::without_tables(stored)?.next_message_due();
-    }
-    Some(due)
-        .filter(|at| ![subscriptions::TIMER_AT, typed_jobs::OPEN_AT, WallMillis::MAX].contains(at))
+    stored.due_at().and_then(|_| StoredEntity::without_tables(stored)?.next_due())
 }
 
 impl World {

@@ -361,7 +361,7 @@ pub fn fuzz_seed() -> (Vec<u8>, Vec<u8>) {
 mod tests {
     use super::*;
     use simpledynamo_data::{
-        entity::Timer,
+        entity::{Subscription, Timer},
         types::{KeyData, StoredEntity},
         value::root::PagedRoot,
     };
@@ -483,9 +483,10 @@ mod tests {
     #[test]
     fn a_listing_marks_only_subscribers() {
         let key = row_key(b"k");
-        let subscription = subscriptions::timer(b"@topic/t/a", "M", Some(1));
-        for (timer, expected) in [(subscription, true), (Timer::default(), false)] {
-            let entity = StoredEntity { timers: vec![timer], ..StoredEntity::default() };
+        let subscription = Subscription { topic: "@topic/t/a".into(), ..Subscription::default() };
+        for (subscriptions, expected) in [(vec![subscription], true), (vec![], false)] {
+            let timers = vec![Timer::default()];
+            let entity = StoredEntity { timers, subscriptions, ..StoredEntity::default() };
             let stored = record(KeyData::Entity(entity.into()).store(None));
             let listed = decode_listed(&key, &encode(&key, b"k", &stored).unwrap()).unwrap();
             assert_eq!(listed.may_subscribe, expected);

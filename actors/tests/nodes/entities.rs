@@ -15,7 +15,7 @@ use simpledynamo_actors::{
 };
 use simpledynamo_data::{
     commands::execution::{Execution, Stop},
-    entity::{EntitySnapshot, deliver, jobs},
+    entity::{deliver, jobs},
     frame::Frame,
     operation::Context,
     value::{Datum, database::Database},
@@ -439,10 +439,9 @@ fn only_the_lease_holder_extends_a_job() {
     ) {
         Frame::Nil => None,
         Frame::Bulk(job) => {
-            let EntitySnapshot { type_version: version, state, .. } =
-                EntitySnapshot::read(&job).unwrap();
-            assert_eq!(entity::job::<u64>(&state), Ok(5));
-            Some(version)
+            let job = jobs::LeasedJob::read(&job).unwrap();
+            assert_eq!(entity::job::<u64>(&job.input), Ok(5));
+            Some(job.tries)
         }
         other => panic!("{other:?}"),
     };

@@ -18,7 +18,8 @@ use simpledynamo_data::{
     },
     frame::Frame,
     operation::{Command, Context},
-    types::StoredEntity,
+    rdb,
+    types::{KeyData, StoredEntity, packed::Packer},
     value::{Datum, Key, database::Database},
 };
 use std::{
@@ -231,6 +232,14 @@ impl Keys {
         let reply = self.execute(&args_of(commands::retry(letter.id().as_bytes())));
         self.database = database;
         reply
+    }
+
+    /// Changes a stored entity without tables.
+    fn edit(&mut self, key: impl Into<Key>, change: impl FnOnce(&mut StoredEntity)) {
+        let (datum, _) = self.stored.get_mut(&key.into()).unwrap();
+        let mut entity = StoredEntity::without_tables(datum).unwrap();
+        change(&mut entity);
+        *datum = KeyData::Entity(entity.into()).store(None);
     }
 
     fn live_keys(&self) -> usize {
@@ -532,4 +541,53 @@ fn a_large_reply_to_a_producer_is_not_kept() {
     let args = args_of(producer::with_id(commands::atomic(messages, None), &producer::id(7, 1)));
     keys.execute(&args).unwrap();
     assert_eq!(keys.execute(&args), Err(producer::REPLY_DROPPED.to_owned()));
+}
+
+#[test]
+fn a_timer_and_the_end_at_one_time_keep_their_order() {
+    let timer = || Do::After(5, send("b", note("fired")).into());
+    for (calls, fired) in [([timer(), Do::EndAfter(5)], 1), ([Do::EndAfter(5), timer()], 0)] {
+        for messages in [vec![Do::All(calls.to_vec())], calls.to_vec()] {
+            let mut keys = Keys::new();
+            messages.into_iter().for_each(|message| _ = keys.ask("a", message).unwrap());
+            keys.run_until(HOUR);
+            assert_eq!((keys.notes("b").len(), keys.live_keys()), (fired, fired));
+        }
+    }
+}
+
+#[test]
+fn the_work_of_a_paused_entity_waits_until_it_is_resumed() {
+    let mut keys = Keys::new();
+    let work = |text| Do::All(vec![send("b", note(text)), Do::After(0, note(text).into())]);
+    keys.ask("a", work("restored")).unwrap();
+    keys.edit("probe/a", |entity| entity.is_paused = true);
+    keys.ask("a", work("new")).unwrap();
+    for command in ["entity|deliver probe/a 9", "entity|wake probe/a"] {
+        assert_eq!(keys.redis(command), Ok(Frame::Array(Vec::new())));
+    }
+    for was_paused in [1, 0] {
+        assert_eq!(keys.redis("entity|resume probe/a"), Ok(Frame::Int(was_paused)));
+    }
+    keys.run_until(HOUR);
+    assert_eq!([keys.notes("a"), keys.notes("b")], [["restored", "new"]; 2]);
+}
+
+#[test]
+fn a_full_entity_in_the_first_stored_form_is_restored_and_delivers_its_message() {
+    let body = entity::body::<Probe, _>(&note("sent")).unwrap();
+    let outbox = [b"\x01\x07probe/b\x02Do", &[body.len() as u8][..], &body, b"\0\0"].concat();
+    let mut plain = Packer::default();
+    plain.fixed64(0);
+    plain.number(1);
+    plain.bytes(&vec![0; VALUE_BYTES - 12 - outbox.len()]);
+    plain.raw(&outbox);
+    let plain = plain.into_value();
+    assert_eq!(plain.len(), VALUE_BYTES);
+    let entity = StoredEntity::from_header(&plain).unwrap();
+    let dump = rdb::dump(&mut KeyData::Entity(entity.into())).unwrap();
+    let mut keys = Keys::new();
+    keys.execute(&["restore".into(), "probe/a".into(), "0".into(), dump.into()]).unwrap();
+    keys.run_until(HOUR);
+    assert_eq!(keys.notes("b"), ["sent"]);
 }

@@ -7,7 +7,7 @@ use futures::future::{FutureExt, LocalBoxFuture, ready};
 use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_actors::entity::{self, Unwritable, supervision::Watched};
-use simpledynamo_data::entity::{jobs, typed_jobs};
+use simpledynamo_data::entity::jobs;
 use std::{collections::BTreeMap, fmt, future::poll_fn, pin::pin, sync::Arc, task::Poll};
 use tokio::{
     sync::{mpsc, oneshot},
@@ -155,7 +155,7 @@ impl JobFunctions {
 
 /// The name of a job's settings, which a typed and an untyped job of one name share.
 fn declared_name(stored: &str) -> &str {
-    stored.strip_prefix(typed_jobs::NAME_PREFIX).unwrap_or(stored)
+    stored.strip_prefix(jobs::NAME_PREFIX).unwrap_or(stored)
 }
 
 impl JobTask {

@@ -15,11 +15,10 @@ use simpledynamo_actors::{
 use simpledynamo_data::{
     common::splitmix,
     entity::{
-        DeliveryKind, DeliveryOutcome, DeliveryReport, EntitySnapshot, jobs,
-        typed_jobs::{self, JobEnd},
+        DeliveryKind, DeliveryOutcome, DeliveryReport,
+        jobs::{self, JobEnd, LeasedJob},
     },
     frame::Frame,
-    value::database::Database,
 };
 use simpledynamo_protocol::{
     command::{Command, Reply},
@@ -45,7 +44,7 @@ struct JobTry<'a> {
     key: &'a Key,
     name: &'a str,
     id: &'a str,
-    job: EntitySnapshot,
+    job: LeasedJob,
     policy: RetryPolicy,
     /// The due time that this worker has set last.
     lease: Cell<u64>,
@@ -66,7 +65,7 @@ impl JobWorker {
         let lease = self.time_after(LEASE);
         let job = self.acquire(key, lease).await?;
         let began = self.executor.clock().wall_micros();
-        self.with_tries(name, |tries, now| tries.begin(now, key, job.type_version));
+        self.with_tries(name, |tries, now| tries.begin(now, key, job.tries));
         let current = JobTry { worker: self, key, name, id, job, policy, lease: Cell::new(lease) };
         let mut phase = self.phase.subscribe();
         let Conclusion { outcome, reason, command } = tokio::select! {
@@ -74,11 +73,11 @@ impl JobWorker {
             conclusion = current.run() => conclusion,
             _ = phase.wait_for(|phase| *phase == WorkerPhase::Interrupted) => current.interrupted(),
         };
-        self.record(key, current.job.spans, began, (outcome, reason));
+        self.record(key, (current.job.span, current.job.parent), began, (outcome, reason));
         Some(command)
     }
 
-    async fn acquire(&self, key: &Key, lease: u64) -> Option<EntitySnapshot> {
+    async fn acquire(&self, key: &Key, lease: u64) -> Option<LeasedJob> {
         let mut taken = self.executor.execute_on_key(key, jobs::postpone(key, 0, lease)).await;
         if taken.is_err() {
             // The failed request may still have given this worker the lease. Try to renew it to
@@ -91,13 +90,13 @@ impl JobWorker {
             self.node.notify.do_send(RouteNotification(news));
         }
         let Ok(Reply::Bulk(job)) = taken.map(Reply::from) else { return None };
-        EntitySnapshot::read(&job)
+        LeasedJob::read(&job)
     }
 }
 
 impl JobTry<'_> {
     fn attempt(&self) -> u64 {
-        self.job.type_version
+        self.job.tries
     }
 
     async fn run(&self) -> Conclusion {
@@ -116,7 +115,7 @@ impl JobTry<'_> {
         };
         let payload = payload.map_err(|why| format!("{why:.REASON_CHARS_MAX$}"));
         let bytes = payload.as_deref().unwrap_or_else(|why| why.as_bytes());
-        let body = typed_jobs::answer_body(self.key, end, bytes, self.attempt());
+        let body = jobs::answer_body(self.key, end, bytes, self.attempt());
         match (self.while_leased(self.answer(&body)).await, payload) {
             (Ok(()), Ok(_)) => self.finished(SpanOutcome::Handled, String::new()),
             (Ok(()), Err(reason)) => self.finished(SpanOutcome::Refused, reason),
@@ -136,7 +135,7 @@ impl JobTry<'_> {
     /// Calls the job's function. Dropping the future cancels it.
     async fn call(&self) -> TryResult {
         let JobTry { worker, name, id, job, .. } = self;
-        let origin = Some(SpanOrigin::new(&(jobs::address(name) + id), job.spans.0));
+        let origin = Some(SpanOrigin::new(&(jobs::address(name) + id), job.span));
         let reports = Some(Arc::new(JobReports::new(id)));
         let ring = Ring { origin, reports, ..worker.ring.clone() };
         let cx = JobCx { id: (*id).to_owned(), attempt: self.attempt(), ring };
@@ -144,7 +143,7 @@ impl JobTry<'_> {
         // If the job thread has ended, `end` is dropped.
         let _ = worker.tasks.send(JobTask {
             name: (*name).to_owned(),
-            job: job.state.clone(),
+            job: job.input.clone(),
             cx,
             end,
         });
@@ -182,18 +181,17 @@ impl JobTry<'_> {
 
     /// Repeats the answer until the entity has closed the job, unless it expects none.
     async fn answer(&self, body: &[u8]) -> Result<(), String> {
-        if !self.name.starts_with(typed_jobs::NAME_PREFIX) {
+        if !self.name.starts_with(jobs::NAME_PREFIX) {
             return Ok(());
         }
         let executor = &self.worker.executor;
         let entity = jobs::sender(self.id).as_bytes();
-        let database = usize::try_from(self.job.version).ok().and_then(Database::new);
-        let key = database.ok_or("its database is unknown")?.key(entity);
+        let key = self.job.database.key(entity);
         let deadline = Instant::now() + ANSWER_TIME_MAX;
         let mut pause = ANSWER_PAUSES.0;
         loop {
             let began = executor.clock().wall_micros();
-            let command = typed_jobs::answer(entity, self.key, body);
+            let command = jobs::answer(entity, self.key, body);
             let why = match executor.execute_on_key(&key, command).await {
                 Ok(Frame::Error(why)) => why,
                 Err(error) => error.into_text(),
@@ -216,7 +214,7 @@ impl JobTry<'_> {
         let is_handled = outcome == DeliveryOutcome::Handled;
         node.transactions.spans.record(Span {
             id: letter.span,
-            parent: self.job.spans.0,
+            parent: self.job.span,
             kind: DeliveryKind::Answer,
             from: jobs::address(self.name) + self.id,
             to: jobs::sender(self.id).to_owned(),
@@ -237,7 +235,7 @@ impl JobTry<'_> {
     fn finished(&self, outcome: SpanOutcome, reason: String) -> Conclusion {
         let has_succeeded = outcome == SpanOutcome::Handled;
         self.count(if has_succeeded { TryEnd::Succeeded } else { TryEnd::Failed(None) });
-        Conclusion { outcome, reason, command: typed_jobs::finish(self.key) }
+        Conclusion { outcome, reason, command: jobs::finish(self.key) }
     }
 
     fn failed(&self, JobError { reason, next }: JobError) -> Conclusion {
@@ -256,9 +254,7 @@ impl JobTry<'_> {
         let lease = self.lease.get();
         let short = format!("{reason:.REASON_CHARS_MAX$}");
         let (outcome, command) = match next {
-            Some(next) => {
-                (SpanOutcome::Failed, typed_jobs::postpone_after(&short, key, lease, next))
-            }
+            Some(next) => (SpanOutcome::Failed, jobs::postpone_after(&short, key, lease, next)),
             None => (SpanOutcome::DeadLetter, jobs::bury(key, lease, &short)),
         };
         Conclusion { outcome, reason, command }

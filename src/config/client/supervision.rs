@@ -6,7 +6,9 @@ use super::{Client, Reply};
 use crate::{Node, Secret};
 use serde::{Deserialize, Serialize};
 use simpledynamo_actors::entity::payload::Payload;
-use simpledynamo_data::entity::{DEAD_LETTERS, DeadLetter, QUARANTINE, jobs, names};
+use simpledynamo_data::entity::{
+    DEAD_LETTERS, DeadLetter, DeadLetterPayload, QUARANTINE, jobs, names,
+};
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
@@ -57,7 +59,7 @@ impl DeadLetterRow {
             |body: &[u8]| Payload::of_message(letter.kind, &letter.to, body, payload_bytes_max);
         DeadLetterRow {
             id,
-            payload: letter.payload().map(|body| shown(body)),
+            payload: letter.payload.bytes().map(|body| shown(body)),
             at: letter.at,
             kind: letter.kind.name(),
             from: text(&letter.from),
@@ -65,7 +67,7 @@ impl DeadLetterRow {
             message: text(&letter.message),
             tries: letter.tries,
             reason: letter.reason,
-            retryable: letter.body.is_some(),
+            retryable: matches!(letter.payload, DeadLetterPayload::Retryable(_)),
         }
     }
 

@@ -127,7 +127,7 @@ fn the_last_failure_answers_and_its_dead_letter_is_final() {
     await_tries(&mut t, 3);
     t.advance(ms(500)).unwrap();
     let [letter] = &t.dead_letters()[..] else { panic!("{:?}", t.dead_letters()) };
-    assert!(letter.body.is_none() && letter.payload().is_some());
+    assert!(matches!(letter.payload, simpledynamo_data::entity::DeadLetterPayload::ForDisplay(_)));
     assert_eq!(answers(t), [Err((Exhausted, "down".into(), 3))]);
 }
 

@@ -19,6 +19,7 @@ use crate::{
     operation::{self, Context, WRONG_TYPE},
     types::{
         self, Collection, KeyData, LiveKey,
+        entity::GROWTH_BYTES_MAX,
         tree::{PageSource, Pager, Paging, TreeError, TreeResult},
     },
     value::{
@@ -760,7 +761,8 @@ impl Execution {
             if let Some(paging) = self.context.paging {
                 next = types::page_if_large(next, paging, max);
             }
-            match self.context.chunking().filter(|_| !next.is_entity()) {
+            match self.context.chunking() {
+                _ if next.is_entity() => check_size(&next, max.saturating_add(GROWTH_BYTES_MAX))?,
                 Some(paging) => {
                     check_size(&next, self.context.largest_value())?;
                     next = types::chunk_if_large(next, paging)?;

@@ -9,6 +9,7 @@ use crate::{
     value::{Value, WallMillis},
 };
 use bytes::Bytes;
+use std::mem;
 
 /// The hash in database 0 that maps each dead letter's id to its [encoding](DeadLetter::pack).
 /// `HDEL` drops a dead letter.
@@ -17,8 +18,28 @@ pub const DEAD_LETTERS: &str = "@entities/dead-letters";
 /// The start of the error for a dead letter that can only be dropped.
 pub const NOT_RETRYABLE: &str = "ERR this dead letter cannot be retried";
 
-/// The `period` of a dead letter without a `body`, whose `timer` has the payload.
-const HAS_PAYLOAD: u64 = u64::MAX;
+/// The stored period of a dead letter whose payload is only for display. That payload is stored in
+/// the place of the name, because every release retries a dead letter that has a body.
+const FOR_DISPLAY: u64 = u64::MAX;
+
+/// The body of a dead letter's message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DeadLetterPayload {
+    Retryable(Bytes),
+    /// The sender was told that the message failed, which a retry would contradict.
+    ForDisplay(Bytes),
+    TooLarge,
+}
+
+impl DeadLetterPayload {
+    #[must_use]
+    pub fn bytes(&self) -> Option<&Bytes> {
+        match self {
+            Self::Retryable(bytes) | Self::ForDisplay(bytes) => Some(bytes),
+            Self::TooLarge => None,
+        }
+    }
+}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeadLetter {
@@ -29,9 +50,7 @@ pub struct DeadLetter {
     pub to: Bytes,
     /// The name of the message or job.
     pub message: Bytes,
-    /// `None` if the message cannot be retried: its sender was told that it failed, or it is too
-    /// large.
-    pub body: Option<Bytes>,
+    pub payload: DeadLetterPayload,
     /// The error of the last try.
     pub reason: String,
     pub tries: u64,
@@ -39,8 +58,9 @@ pub struct DeadLetter {
     pub at: WallMillis,
     pub span: SpanId,
     pub parent: SpanId,
-    /// The name of a timer, or of the message that answers an ask. Otherwise empty. See also
-    /// `DeadLetter::forbid_retry`.
+    /// The name of the message that answers an ask, or empty.
+    pub answer: Bytes,
+    /// The name of a timer, or empty.
     pub timer: Bytes,
     /// The period of a repeating timer in milliseconds, or 0.
     pub period: u64,
@@ -53,65 +73,64 @@ impl DeadLetter {
         self.span.to_string()
     }
 
-    /// Removes the `body`, because every release retries a dead letter that has one. The payload
-    /// moves into fields that only a retry uses.
     pub(crate) fn forbid_retry(&mut self) {
-        if let Some(body) = self.body.take() {
-            self.timer = body;
-            self.period = HAS_PAYLOAD;
+        if let DeadLetterPayload::Retryable(body) = &self.payload {
+            self.payload = DeadLetterPayload::ForDisplay(body.clone());
         }
-    }
-
-    /// The message's body, for display. `None` if it was too large to keep.
-    #[must_use]
-    pub fn payload(&self) -> Option<&Bytes> {
-        self.body.as_ref().or((self.period == HAS_PAYLOAD).then_some(&self.timer))
     }
 
     pub(crate) fn without_payload(self) -> DeadLetter {
-        match self.body {
-            None if self.period == HAS_PAYLOAD => {
-                DeadLetter { timer: Bytes::new(), period: 0, ..self }
-            }
-            _ => DeadLetter { body: None, ..self },
-        }
+        DeadLetter { payload: DeadLetterPayload::TooLarge, ..self }
     }
 
     #[must_use]
     pub fn pack(&self) -> Value {
+        let name = if self.kind == DeliveryKind::Timer { &self.timer } else { &self.answer };
+        let (name, period, body) = match &self.payload {
+            DeadLetterPayload::Retryable(body) => (name, self.period, Some(body)),
+            DeadLetterPayload::ForDisplay(body) => (body, FOR_DISPLAY, None),
+            DeadLetterPayload::TooLarge => (name, self.period, None),
+        };
         let mut to = Packer::default();
         to.number(self.kind as u64);
-        [&self.from, &self.to, &self.message, &self.timer].into_iter().for_each(|it| to.bytes(it));
+        [&self.from, &self.to, &self.message, name].into_iter().for_each(|it| to.bytes(it));
         to.bytes(self.reason.as_bytes());
-        [self.tries, self.at, self.span.0, self.parent.0, self.period]
+        [self.tries, self.at, self.span.0, self.parent.0, period]
             .into_iter()
             .for_each(|number| to.number(number));
-        to.number(self.body.is_some().into());
-        self.body.iter().for_each(|body| to.bytes(body));
+        to.number(body.is_some().into());
+        body.into_iter().for_each(|body| to.bytes(body));
         to.into_value()
     }
 
     #[must_use]
     pub fn read(packed: Bytes) -> Option<DeadLetter> {
         let mut input = Unpacker::from(packed);
-        let letter = DeadLetter {
+        let mut letter = DeadLetter {
             kind: DeliveryKind::read_from(&mut input)?,
             from: input.bytes()?,
             to: input.bytes()?,
             message: input.bytes()?,
-            timer: input.bytes()?,
+            answer: input.bytes()?,
+            timer: Bytes::new(),
             reason: String::from_utf8(input.bytes()?.to_vec()).ok()?,
             tries: input.number()?,
             at: input.number()?,
             span: SpanId(input.number()?),
             parent: SpanId(input.number()?),
             period: input.number()?,
-            body: match input.number()? {
-                0 => None,
-                1 => Some(input.bytes()?),
+            payload: match input.number()? {
+                0 => DeadLetterPayload::TooLarge,
+                1 => DeadLetterPayload::Retryable(input.bytes()?),
                 _ => return None,
             },
         };
+        if letter.payload == DeadLetterPayload::TooLarge && letter.period == FOR_DISPLAY {
+            letter.payload = DeadLetterPayload::ForDisplay(mem::take(&mut letter.answer));
+            letter.period = 0;
+        } else if letter.kind == DeliveryKind::Timer {
+            letter.timer = mem::take(&mut letter.answer);
+        }
         input.end(letter)
     }
 }
@@ -134,16 +153,21 @@ mod tests {
             from: "f".into(),
             to: "t".into(),
             message: "M".into(),
-            body: Some("b".into()),
+            payload: DeadLetterPayload::Retryable("b".into()),
             reason: "r".to_owned(),
             tries: 4,
             at: 5,
             span: SpanId(6),
             parent: SpanId(7),
+            answer: Bytes::new(),
             timer: "n".into(),
             period: 8,
         };
         assert_eq!(DeadLetter::read(Bytes::from_static(stored)), Some(letter));
+        let answered = b"\0\x01f\x01t\x01M\x01b\x01r\x04\x05\x06\x07\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01\0";
+        let payload = DeadLetter::read(Bytes::from_static(answered)).unwrap().payload;
+        assert_eq!(payload, DeadLetterPayload::ForDisplay("b".into()));
+        fuzz(answered);
         for at in 0..stored.len() {
             fuzz(&stored[..at]);
             (0..=255).for_each(|byte| fuzz(&[&stored[..at], &[byte], &stored[at + 1..]].concat()));

@@ -3,9 +3,9 @@
 //! Several nodes try a declined message, one after the other. Their commands name the heads by their
 //! spans, so that none takes another message for the one that the others have declined.
 
-use super::{END_TIMER, SpanId, is_global, is_sink, names};
+use super::{ScheduledEnd, SpanId, is_global, is_sink, names};
 use crate::{
-    types::StoredEntity,
+    types::{StoredEntity, entity::DueTimer},
     value::{Datum, WallMillis},
 };
 use bytes::Bytes;
@@ -29,8 +29,7 @@ pub fn message_type(key: &[u8], message: &[u8]) -> String {
 #[must_use]
 pub fn of_outbox(stored: &Datum, now: WallMillis, count_max: usize) -> Vec<Head> {
     let entity = StoredEntity::without_tables(stored).unwrap_or_default();
-    let due = entity.outbox_heads().filter(|(_, it)| it.not_before <= now).take(count_max);
-    let heads = due.map(|(_, it)| {
+    let heads = entity.due_heads(now).take(count_max).map(|(_, it)| {
         let has_handler = !is_global(&it.to) && !is_sink(&it.to);
         let message_type = has_handler.then(|| message_type(&it.to, &it.message));
         Head { span: it.delivery.span, message_type }
@@ -42,9 +41,11 @@ pub fn of_outbox(stored: &Datum, now: WallMillis, count_max: usize) -> Vec<Head>
 #[must_use]
 pub fn of_timers(key: &[u8], stored: &Datum, now: WallMillis) -> Option<Head> {
     let entity = StoredEntity::without_tables(stored)?;
-    let (_, timer) = entity.next_timer(now)?;
-    let message = if timer.name == END_TIMER { &timer.name } else { &timer.message };
-    Some(Head { span: timer.delivery.span, message_type: Some(message_type(key, message)) })
+    let (message, delivery) = match entity.next_timer(now)? {
+        DueTimer::Message(_, timer) => (&timer.message[..], timer.delivery),
+        DueTimer::End(end) => (ScheduledEnd::LABEL.as_bytes(), end.delivery),
+    };
+    Some(Head { span: delivery.span, message_type: Some(message_type(key, message)) })
 }
 
 /// The argument that limits a delivery to the receivers of these heads, and that limits `FINAL` and

@@ -1,15 +1,87 @@
-//! Jobs: work with external side effects that an entity requests.
+//! Jobs: work with external side effects that an entity requests. Their keys and their commands.
 //!
-//! A job is stored under its own key, as an entity without a type. The transaction that delivers
-//! the job's outgoing message creates the key, so each message makes exactly one job. The job's
-//! only timer holds the time of the next attempt. A worker first postpones that timer, which acts
-//! as a lease, and deletes the key when it has finished.
+//! The transaction that delivers a job's outgoing message stores the job under its own key, so each
+//! message makes exactly one job. A worker takes its lease, and deletes it when it has finished.
+//!
+//! An entity that expects an answer lists the job as *open*. It takes an answer only while the job
+//! is open, and closes the job in the same write.
 
+use super::{OutgoingMessage, POSTPONE, SpanId};
 use crate::{
     operation::{Command, TypedCommand},
-    types::registry::JOB_TYPE,
-    value::{Key, WallMillis},
+    types::{entity::StoredJob, registry::JOB_TYPE},
+    value::{
+        Key, Value, WallMillis,
+        database::Database,
+        packed::{Packer, Unpacker},
+    },
 };
+use bytes::Bytes;
+
+/// `KEY JOB BODY`: see [`answer`].
+pub(crate) const ANSWER: &str = "entity|answer";
+/// `JOB`: see [`finish`].
+pub(crate) const FINISH: &str = "entity|finish";
+
+/// Precedes the name of a typed job in its key, so that no untyped function takes the job.
+pub const NAME_PREFIX: char = '@';
+/// The name of the outgoing message that cancels a job.
+const CANCEL: &str = "Cancel";
+/// The [`answer`](OutgoingMessage::answer) of a job's answer in its entity's own outbox.
+pub(crate) const STORED_ANSWER: &str = "@job";
+
+/// How a job has ended. Stored answers have the index, so add new variants at the end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JobEnd {
+    Succeeded,
+    Refused,
+    Exhausted,
+    ResultLost,
+    Cancelled,
+}
+
+impl JobEnd {
+    pub const ALL: [JobEnd; 5] =
+        [Self::Succeeded, Self::Refused, Self::Exhausted, Self::ResultLost, Self::Cancelled];
+}
+
+/// The reply to [`postpone`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeasedJob {
+    /// That of the entity that expects the answer.
+    pub database: Database,
+    /// The tries that have begun, with this one.
+    pub tries: u64,
+    pub input: Bytes,
+    pub span: SpanId,
+    pub parent: SpanId,
+}
+
+impl LeasedJob {
+    pub(crate) fn pack(job: &StoredJob) -> Value {
+        let mut to = Packer::with_capacity(job.input.len() + 32);
+        to.number(job.answer_to.as_ref().map_or(0, |it| it.database.number() as u64));
+        to.number(job.tries);
+        to.bytes(&job.input);
+        to.number(job.delivery.span.0);
+        to.number(job.delivery.parent.0);
+        to.into_value()
+    }
+
+    #[must_use]
+    pub fn read(reply: &Value) -> Option<LeasedJob> {
+        let mut from = Unpacker::new(reply);
+        let job = LeasedJob {
+            database: Database::new(usize::try_from(from.number()?).ok()?)?,
+            tries: from.number()?,
+            input: from.bytes()?,
+            // Release 0.7.0 leaves out the spans of an untraced job.
+            span: SpanId(from.number().unwrap_or(0)),
+            parent: SpanId(from.number().unwrap_or(0)),
+        };
+        from.end(job)
+    }
+}
 
 /// Returns the key prefix of the jobs for worker `name`. The job id is appended to it later.
 #[must_use]
@@ -28,17 +100,87 @@ pub fn names(key: &[u8]) -> Option<(&str, &str)> {
     super::names(key).filter(|(name, _)| *name == JOB_TYPE)?.1.split_once('/')
 }
 
-/// Builds the command that takes or renews a job's lease until `next`. It succeeds if the timer is
-/// due or still equals `lease`, the time that the caller set last. The reply is the
-/// [job](super::EntitySnapshot), or nil if it is finished or leased to another worker.
+/// The key of the entity that created the job with this id.
+#[must_use]
+pub fn sender(id: &str) -> &str {
+    id.rsplitn(4, '-').nth(3).unwrap_or(id)
+}
+
+#[must_use]
+pub fn stored_name(name: &str) -> String {
+    format!("{NAME_PREFIX}{name}")
+}
+
+/// Builds the message that creates a job. With the name of an `answer`, `to` is the job's key.
+/// Without one, it is an [`address`], to which the runtime appends an id.
+#[must_use]
+pub fn start(to: &str, answer: Option<&'static str>, input: Bytes) -> OutgoingMessage {
+    OutgoingMessage {
+        to: Bytes::from(to.to_owned()),
+        body: input,
+        answer: answer.unwrap_or_default().into(),
+        ..OutgoingMessage::default()
+    }
+}
+
+#[must_use]
+pub fn cancellation(key: &str) -> OutgoingMessage {
+    let to = Bytes::from(key.to_owned());
+    OutgoingMessage { to, message: CANCEL.into(), ..OutgoingMessage::default() }
+}
+
+/// The meaning of an outgoing message to a job's key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JobRequest {
+    Start { is_answered: bool },
+    Cancel,
+}
+
+impl JobRequest {
+    /// `None` if the message has another receiver.
+    #[must_use]
+    pub fn of(outgoing: &OutgoingMessage) -> Option<JobRequest> {
+        if !is_job(&outgoing.to) {
+            None
+        } else if outgoing.message == CANCEL {
+            Some(JobRequest::Cancel)
+        } else {
+            Some(JobRequest::Start { is_answered: !outgoing.answer.is_empty() })
+        }
+    }
+}
+
+/// The body of an answer, in postcard. `payload` is the encoded result, or the text of the error.
+/// The body ends with a number, so no result can make it end like a schema.
+#[must_use]
+pub fn answer_body(job: &[u8], end: JobEnd, payload: &[u8], tries: u64) -> Bytes {
+    let mut body = Packer::with_capacity(job.len() + payload.len() + 24);
+    body.bytes(job);
+    body.number(end as u64);
+    body.bytes(payload);
+    body.number(tries);
+    body.into_bytes()
+}
+
+/// Builds the command that takes or renews a job's lease until `next`. It succeeds if the lease has
+/// ended or still equals `lease`, the time that the caller set last. The reply is a [`LeasedJob`],
+/// or nil if the job is finished or leased to another worker.
 #[must_use]
 pub fn postpone(key: &Key, lease: WallMillis, next: WallMillis) -> Command {
     let (lease, next) = (lease.to_string(), next.to_string());
-    let args = [super::POSTPONE.as_bytes(), key, lease.as_bytes(), next.as_bytes()];
+    let args = [POSTPONE.as_bytes(), key, lease.as_bytes(), next.as_bytes()];
     Command::Call(TypedCommand::new(&args, 0))
 }
 
-/// Builds the command that turns a job into a dead letter, if its timer still equals `lease`. A
+/// Like [`postpone`], and stores the error of the try.
+#[must_use]
+pub fn postpone_after(error: &str, key: &Key, lease: WallMillis, next: WallMillis) -> Command {
+    let (lease, next) = (lease.to_string(), next.to_string());
+    let args = [POSTPONE.as_bytes(), key, lease.as_bytes(), next.as_bytes(), error.as_bytes()];
+    Command::Call(TypedCommand::new(&args, 0))
+}
+
+/// Builds the command that turns a job into a dead letter, if its lease still equals `lease`. A
 /// `lease` of 0 matches any. The reply is a [report](super::DeliveryReport), or 0.
 #[must_use]
 pub fn bury(key: &Key, lease: WallMillis, reason: &str) -> Command {
@@ -47,8 +189,28 @@ pub fn bury(key: &Key, lease: WallMillis, reason: &str) -> Command {
     Command::Call(TypedCommand::new(&args, 0))
 }
 
-/// The key of the entity that created the job with this id.
+/// Builds the command that gives an entity the answer of its job. The reply is a
+/// [report](super::DeliveryReport), or 0 if the job is not open. The job is closed in both cases.
 #[must_use]
-pub fn sender(id: &str) -> &str {
-    id.rsplitn(4, '-').nth(3).unwrap_or(id)
+pub fn answer(entity: &[u8], job: &[u8], body: &[u8]) -> Command {
+    Command::Call(TypedCommand::new(&[ANSWER.as_bytes(), entity, job, body], 0))
+}
+
+/// Builds the command that deletes a job after its answer, unless a restore has written it meanwhile.
+/// The restored entity would wait for it.
+#[must_use]
+pub fn finish(job: &Key) -> Command {
+    Command::Call(TypedCommand::new(&[FINISH.as_bytes(), job], 0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Entities and dead letters contain these values.
+    #[test]
+    fn stored_forms_never_change() {
+        let ends = JobEnd::ALL.map(|end| answer_body(b"j", end, b"p", 7));
+        assert_eq!(ends, [0, 1, 2, 3, 4].map(|end| Bytes::from(vec![1, b'j', end, 1, b'p', 7])));
+    }
 }

@@ -35,22 +35,23 @@ pub mod schema;
 mod snapshot;
 pub mod subscriptions;
 pub mod topics;
-#[doc(hidden)]
-pub mod typed_jobs;
 
 pub use crate::common::failure::{DISABLED, FailureKind, UNKNOWN_AT_NODE};
 pub use crate::types::{
     MessageStats,
     delivery_kind::DeliveryKind,
-    entity::{OutgoingMessage, Timer},
+    entity::{OutgoingMessage, ScheduledEnd, Subscription, Timer},
     interner::Interner,
     registry::{
-        BodyForm, EntitySummary, EntityType, EntityTypes, Handled, Handler, HandlerRefusal,
-        Handling, HandlingError, MessageType, RefusalCause, Waiter, names,
+        BodyForm, EndChange, EntitySummary, EntityType, EntityTypes, Handled, Handler,
+        HandlerRefusal, Handling, HandlingError, MessageType, NewSubscription, RefusalCause,
+        Waiter, names,
     },
     span_id::SpanId,
 };
-pub use dead_letter::{DEAD_LETTERS, DeadLetter, NOT_RETRYABLE, fuzz as fuzz_dead_letter};
+pub use dead_letter::{
+    DEAD_LETTERS, DeadLetter, DeadLetterPayload, NOT_RETRYABLE, fuzz as fuzz_dead_letter,
+};
 #[doc(hidden)]
 pub use decline::Decline;
 pub use invocation::{Invocation, idempotency_id, invocations, is_atomic, is_delete};
@@ -82,9 +83,6 @@ pub fn is_for_entity(command: &Command) -> bool {
 
 /// The receiver of a handler's log lines.
 pub const LOG: &str = "@log";
-
-/// The name of the timer that ends its entity.
-pub const END_TIMER: &str = "@end";
 
 /// Separates the two parts of an ask's [`answer`](OutgoingMessage::answer): the name of a message,
 /// and an optional *tag*. The answer then has that tag in place of the question.
@@ -302,11 +300,9 @@ impl DueParts {
     #[must_use]
     pub fn of(stored: &Datum, now: WallMillis) -> DueParts {
         let Some(entity) = StoredEntity::without_tables(stored) else { return DueParts::default() };
-        let due = entity.outbox_heads().filter(|(_, it)| it.not_before <= now);
         DueParts {
-            receivers: due.map(|(_, it)| it.to.clone()).collect(),
-            has_timer: entity.timers.iter().any(|timer| timer.at <= now)
-                || entity.has_expired_table(now),
+            receivers: entity.due_heads(now).map(|(_, it)| it.to.clone()).collect(),
+            has_timer: entity.next_timer(now).is_some() || entity.has_expired_table(now),
         }
     }
 }
@@ -315,6 +311,5 @@ impl DueParts {
 #[must_use]
 pub fn next_delivery(stored: &Datum) -> Option<SpanId> {
     let entity = StoredEntity::without_tables(stored)?;
-    let mut heads = entity.outbox_heads();
-    heads.find(|(_, it)| it.not_before == 0).map(|(_, it)| it.delivery.span)
+    entity.due_heads(0).next().map(|(_, it)| it.delivery.span)
 }

@@ -3,7 +3,7 @@
 //! A held message stays in its sender's state, and is postponed as after a failed try. It therefore
 //! survives crashes, and delays only the later messages to the same receiver.
 
-use super::{BodyForm, OutgoingMessage, SpanId, Timer, invocations, topics};
+use super::{BodyForm, OutgoingMessage, SpanId, invocations, topics};
 use crate::{operation::Command, value::WallMillis};
 use bytes::Bytes;
 use std::{
@@ -76,14 +76,15 @@ impl ObservedMessage {
         }
     }
 
-    pub(crate) fn timer(key: &Bytes, timer: &Timer) -> ObservedMessage {
+    /// A message that the entity at `key` gives to itself.
+    pub(crate) fn own(key: &Bytes, name: &Bytes, body: &Bytes, span: SpanId) -> ObservedMessage {
         ObservedMessage {
             from: Some(key.clone()),
             to: key.clone(),
-            name: timer.message.clone(),
-            body: timer.body.clone(),
+            name: name.clone(),
+            body: body.clone(),
             form: BodyForm::Binary,
-            span: timer.delivery.span,
+            span,
         }
     }
 }

@@ -1,15 +1,10 @@
-//! Subscriptions of entities to topics: their stored form, and the command that advances them.
-//!
-//! A subscription is stored as a timer that is never due. Its name is the topic's key, and its body
-//! is the position. Older releases therefore keep it unchanged, and delete it with its entity.
+//! Subscriptions of entities to topics: their cursors, and the command that advances them.
 
-use super::{
-    BACKOFF, SpanId, Timer,
-    topics::{TopicPage, is_topic},
-};
+use super::{BACKOFF, SpanId, Subscription, topics::TopicPage};
+pub use crate::types::entity::may_subscribe as may_be_in_encoded;
 use crate::{
     types::StoredEntity,
-    value::{Datum, EntityMarker, Key, NEVER, WallMillis, entity_due, packed::Packer},
+    value::{Datum, Key, packed::Packer},
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -17,9 +12,6 @@ use std::{fmt, time::Duration};
 
 /// `KEY TOPIC CURSOR PAGE [FORCE]`: see [`consume`].
 pub(crate) const CONSUME: &str = "entity|consume";
-
-/// The time of a subscription's timer. An entity with a due time is found when a node starts.
-pub const TIMER_AT: WallMillis = NEVER - 2;
 
 /// A break in the sequence of a topic's messages.
 // Dead letters store the index of the variant, so add new ones at the end.
@@ -70,13 +62,8 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    /// `None` unless the timer is a subscription with a position.
-    #[must_use]
-    pub fn of(timer: &Timer) -> Option<Cursor> {
-        let position = u64::from_le_bytes(*timer.body.first_chunk::<8>()?);
-        let delivery = timer.delivery;
-        let cursor = Cursor { position, span: delivery.span, failures: delivery.failures };
-        is_topic(&timer.name).then_some(cursor)
+    pub(crate) fn of(Subscription { position, delivery, .. }: &Subscription) -> Cursor {
+        Cursor { position: *position, span: delivery.span, failures: delivery.failures }
     }
 
     /// The pause before the next try.
@@ -91,35 +78,6 @@ impl Cursor {
     }
 }
 
-pub(crate) fn timer_body(position: u64) -> Bytes {
-    Bytes::copy_from_slice(&position.to_le_bytes())
-}
-
-/// Builds a handler's subscription. Without `after`, it gets the topic's last position.
-#[must_use]
-pub fn timer(topic: &[u8], message: &'static str, after: Option<u64>) -> Timer {
-    Timer {
-        at: TIMER_AT,
-        name: Bytes::copy_from_slice(topic),
-        message: message.into(),
-        body: after.map(timer_body).unwrap_or_default(),
-        ..Timer::default()
-    }
-}
-
-/// Whether an encoded entity may have a subscription. The test skips the state, and allocates
-/// nothing. Only the bytes of [`TIMER_AT`] in a message or a reply cause a false positive.
-#[must_use]
-pub fn may_be_in_encoded(entity: &[u8]) -> bool {
-    let after_state = || {
-        // The plain encoding has no named timers.
-        let (_, rest) = entity_due(entity).and(EntityMarker::split(entity))?;
-        let (_version_and_state, rest) = postcard::take_from_bytes::<(u64, &[u8])>(rest).ok()?;
-        Some(rest)
-    };
-    after_state().is_some_and(|rest| memchr::memmem::find(rest, &TIMER_AT.to_le_bytes()).is_some())
-}
-
 /// Like [`may_be_in_encoded`], for the committed contents of any key.
 #[must_use]
 pub fn may_be_in(stored: &Datum) -> bool {
@@ -130,19 +88,17 @@ fn possible_subscriber(stored: &Datum) -> Option<StoredEntity> {
     may_be_in(stored).then(|| StoredEntity::without_tables(stored))?
 }
 
-/// The topics to which a stored entity subscribes.
+/// The topics that a stored entity is ready to consume.
 #[must_use]
 pub fn of(stored: &Datum) -> Vec<(Key, Cursor)> {
-    let Some(entity) = possible_subscriber(stored) else { return Vec::new() };
-    let subscription = |it: &Timer| Cursor::of(it).map(|cursor| (Key::from(&it.name[..]), cursor));
-    entity.timers.iter().filter_map(subscription).collect()
+    let entity = possible_subscriber(stored).filter(|it| !it.is_paused).unwrap_or_default();
+    entity.subscriptions.iter().map(|it| (Key::from(&it.topic[..]), Cursor::of(it))).collect()
 }
 
 /// The name of the message as which a stored entity gets a topic.
 #[must_use]
 pub fn message_name(stored: &Datum, topic: &[u8]) -> Option<Bytes> {
-    let entity = possible_subscriber(stored)?;
-    entity.timers.iter().find(|it| it.name == *topic).map(|it| it.message.clone())
+    Some(possible_subscriber(stored)?.subscription(topic)?.message.clone())
 }
 
 /// Builds the transaction in which an entity handles a packed [`TopicPage`], if its subscription is
@@ -228,33 +184,12 @@ impl SubscriberLag {
 mod tests {
     use super::*;
 
-    /// Entities and dead letters contain these bytes.
+    /// Dead letters contain these bytes.
     #[test]
     fn stored_forms_never_change() {
-        let stored = timer(b"@topic/t/a/b", "M", Some(258));
-        assert_eq!((stored.at, &stored.body[..]), (u64::MAX - 2, &b"\x02\x01\0\0\0\0\0\0"[..]));
-        let body = |json| TopicEvent { position: 5, json }.body(&stored.name).to_vec();
+        let body = |json| TopicEvent { position: 5, json }.body(b"@topic/t/a/b").to_vec();
         assert_eq!(body(Ok("7".into())), b"\0\x017\x01t\x03a/b\x05");
         assert!(body(Err(TopicGap::Missed { first: 4, last: 5 })).starts_with(&[1, 0, 4, 5]));
         assert!(body(Err(TopicGap::Reset { position: 4, last: 2 })).starts_with(&[1, 1, 4, 2]));
-    }
-
-    #[test]
-    fn only_subscribers_are_decoded() {
-        let stored = |entity: &StoredEntity| {
-            crate::types::KeyData::Entity(entity.clone().into()).store(None)
-        };
-        for is_compact in [false, true] {
-            let mut entity = StoredEntity {
-                version: 300,
-                state: TIMER_AT.to_le_bytes().repeat(100).into(),
-                timers: vec![Timer { at: 5, name: "t".into(), ..Timer::default() }],
-                is_compact,
-                ..StoredEntity::default()
-            };
-            assert!(!may_be_in(&stored(&entity)));
-            entity.timers.push(timer(b"@topic/t/a", "M", Some(1)));
-            assert_eq!(of(&stored(&entity)).len(), 1);
-        }
     }
 }

@@ -9,7 +9,9 @@ use std::collections::BTreeMap;
 
 /// These bound the memory that a crafted entity can expand to.
 const SUFFIX_BYTES_MAX: usize = 1_024;
-const STRINGS_MAX: usize = 32 * 1024;
+pub(super) const STRINGS_MAX: usize = 32 * 1024;
+/// Up to this many strings, a search is faster than building the indexes.
+const UNINDEXED_MAX: usize = 8;
 
 #[derive(Debug, Default)]
 pub struct Interner {
@@ -22,11 +24,17 @@ pub struct Interner {
 impl Interner {
     /// Returns the number of an equal earlier string. If there is none, adds this one.
     fn find_or_add(&mut self, string: &Bytes) -> Option<usize> {
-        let address = (string.as_ptr().addr(), string.len());
-        let found = self.by_address.get(&address).or_else(|| self.by_content.get(string)).copied();
+        let address = |it: &Bytes| (it.as_ptr().addr(), it.len());
+        let found = if self.strings.len() <= UNINDEXED_MAX {
+            self.strings.iter().position(|it| address(it) == address(string) || it == string)
+        } else {
+            for (at, it) in self.strings.iter().enumerate().skip(self.by_content.len()) {
+                self.by_address.insert(address(it), at);
+                self.by_content.insert(it.clone(), at);
+            }
+            self.by_address.get(&address(string)).or_else(|| self.by_content.get(string)).copied()
+        };
         if found.is_none() {
-            self.by_address.insert(address, self.strings.len());
-            self.by_content.insert(string.clone(), self.strings.len());
             self.strings.push(string.clone());
         }
         found
@@ -62,7 +70,8 @@ impl Interner {
         }
         let previous = self.strings.last().map_or(&[][..], |it| it);
         let suffix = previous.get(previous.len().checked_sub(number / 2)?..)?;
-        let string = Bytes::from([&from.bytes()?, suffix].concat());
+        let prefix = from.bytes()?;
+        let string = if suffix.is_empty() { prefix } else { [&prefix, suffix].concat().into() };
         let is_canonical =
             self.find_or_add(&string).is_none() && self.shared_suffix() == number / 2;
         (is_canonical && self.strings.len() <= STRINGS_MAX).then_some(string)

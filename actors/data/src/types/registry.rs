@@ -109,13 +109,45 @@ pub struct Handled {
     pub reply: Vec<u8>,
     /// Messages to other entities. They are sent only if the new state commits.
     pub outbox: Vec<OutgoingMessage>,
-    /// Delayed messages to this entity.
+    /// Delayed messages to this entity. Those that are set before `end_change` precede the end.
     pub timers: Vec<Timer>,
     /// The names of the stored timers to remove.
-    pub cancelled: Vec<Bytes>,
+    pub cancelled_timers: Vec<Bytes>,
+    pub subscriptions: Vec<NewSubscription>,
+    /// The topics of the stored subscriptions to remove.
+    pub unsubscribed: Vec<Bytes>,
+    pub end_change: EndChange,
     /// Whether the entity's state, rows and timers are to be deleted.
     pub ends: bool,
     pub rows: TableChanges,
+}
+
+/// A handler's subscription to a topic.
+#[derive(Clone, Debug)]
+pub struct NewSubscription {
+    pub topic: Bytes,
+    pub message: &'static str,
+    /// `None` for the topic's last position.
+    pub after: Option<u64>,
+}
+
+/// A handler's change to the scheduled end of its entity.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum EndChange {
+    #[default]
+    Keep,
+    Cancel,
+    At(WallMillis),
+}
+
+impl EndChange {
+    #[must_use]
+    pub fn time(self) -> Option<WallMillis> {
+        match self {
+            EndChange::At(at) => Some(at),
+            EndChange::Keep | EndChange::Cancel => None,
+        }
+    }
 }
 
 /// Why a message was not handled. The state is unchanged.
@@ -219,7 +251,7 @@ pub struct EntitySummary {
     pub state: Option<String>,
     /// The number of undelivered messages.
     pub outbox: usize,
-    /// The number of pending timers.
+    /// The number of pending timers, with a scheduled end.
     pub timers: usize,
 }
 
@@ -304,7 +336,8 @@ impl EntityTypes {
         let known = names(key).and_then(|(name, _)| self.find(name));
         let known = known.filter(|_| !entity.has_ended);
         let state = known.and_then(|known| (known.show)(entity.version, &entity.state));
-        Some(EntitySummary { state, outbox: entity.outbox.len(), timers: entity.timers.len() })
+        let timers = entity.timers.len() + usize::from(entity.scheduled_end.is_some());
+        Some(EntitySummary { state, outbox: entity.outbox.len(), timers })
     }
 
     /// All types, sorted by name.

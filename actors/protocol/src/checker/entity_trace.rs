@@ -7,8 +7,8 @@ use crate::record::Key;
 use bytes::Bytes;
 use simpledynamo_data::{
     entity::{
-        self, BodyForm, DeliveryKind, END_TIMER, EntityType, EntityTypes, Handled, Handling,
-        HandlingError, MessageType, SpanId, Waiter, jobs,
+        self, BodyForm, DeliveryKind, EntityType, EntityTypes, Handled, Handling, HandlingError,
+        MessageType, SpanId, Waiter, jobs,
     },
     types::tables::{LoadedRows, MemoryTables, TableChanges},
     value::WallMillis,
@@ -155,7 +155,7 @@ impl HandlerRun {
             after: after.filter(|_| !handled.ends),
             loaded: handling.rows.cloned(),
             changes: handled.rows.clone(),
-            ends_at: handled.timers.iter().find(|timer| timer.name == END_TIMER).map(|it| it.at),
+            ends_at: handled.end_change.time(),
             reply,
             caused: caused.collect(),
         })

@@ -3,8 +3,9 @@
 use crate::entity::{Entity, Job, JobId, Takes, Topic, encoding::decode_exactly};
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_data::entity::{
-    self, DeliveryKind, END_TIMER, Handled, LOG, OutgoingMessage, Timer, jobs, names,
-    subscriptions::Cursor, topics, typed_jobs,
+    DeliveryKind, EndChange, Handled, LOG, OutgoingMessage,
+    jobs::{self, JobRequest},
+    names, topics,
 };
 use simpledynamo_protocol::time::WallMillis;
 use std::{any::type_name, fmt, marker::PhantomData, time::Duration};
@@ -39,8 +40,14 @@ impl<E: Entity> Effects<E> {
     /// Whether the handler has no effect besides its state and its reply.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        let Handled { outbox, timers, cancelled, ends, .. } = &self.handled;
-        outbox.is_empty() && timers.is_empty() && cancelled.is_empty() && !*ends
+        let handled = &self.handled;
+        handled.outbox.is_empty()
+            && handled.timers.is_empty()
+            && handled.cancelled_timers.is_empty()
+            && handled.subscriptions.is_empty()
+            && handled.unsubscribed.is_empty()
+            && handled.end_change == EndChange::Keep
+            && !handled.ends
     }
 
     /// The messages `M` to entities of type `T`, with the receivers' names. It includes the asks.
@@ -79,16 +86,16 @@ impl<E: Entity> Effects<E> {
     /// The started jobs of this declaration, with their inputs.
     #[must_use]
     pub fn started_jobs<I: DeserializeOwned, O>(&self, job: Job<I, O>) -> Vec<(JobId, I)> {
-        let address = jobs::address(&typed_jobs::stored_name(job.name()));
+        let address = jobs::address(&jobs::stored_name(job.name()));
         let own = self.handled.outbox.iter().filter(|it| it.to.starts_with(address.as_bytes()));
-        let started = own.filter(|it| it.message != typed_jobs::CANCEL);
+        let started = own.filter(|it| JobRequest::of(it) != Some(JobRequest::Cancel));
         started.map(|it| (JobId(text(&it.to)), typed(decode_exactly::<I>(&it.body)))).collect()
     }
 
     /// Whether the handler cancels this job.
     #[must_use]
     pub fn cancels_job(&self, job: &JobId) -> bool {
-        self.handled.outbox.contains(&typed_jobs::cancellation(&job.0))
+        self.handled.outbox.contains(&jobs::cancellation(&job.0))
     }
 
     /// The timers with the message `M`. An entity that ends has none.
@@ -99,10 +106,9 @@ impl<E: Entity> Effects<E> {
     {
         let name = <E as Takes<M>>::MESSAGE;
         let timers = self.handled.timers.iter().filter(|it| it.message == name && !self.ends());
-        let timers = timers.filter(|it| !entity::is_global(&it.name));
         let effects = timers.map(|timer| TimerEffect {
             name: (!timer.name.is_empty()).then(|| text(&timer.name)),
-            after: self.until(timer),
+            after: self.until(timer.at),
             repeats: timer.period > 0,
             message: typed(decode_exactly::<M>(&timer.body)),
         });
@@ -112,7 +118,8 @@ impl<E: Entity> Effects<E> {
     /// Whether the timer with this name is cancelled, and not set again.
     #[must_use]
     pub fn cancels_timer(&self, name: &str) -> bool {
-        self.cancels(name.as_bytes())
+        self.handled.cancelled_timers.iter().any(|cancelled| cancelled == name)
+            && self.handled.timers.iter().all(|timer| timer.name != name)
     }
 
     /// The subscriptions to topics of this type: the names, and the positions of `subscribe_after`.
@@ -122,9 +129,9 @@ impl<E: Entity> Effects<E> {
         topic: Topic<M>,
     ) -> Vec<(String, Option<u64>)> {
         let prefix = topic.key("");
-        let subscriptions = self.handled.timers.iter().filter_map(|it| {
-            let name = it.name.strip_prefix(&prefix[..]).filter(|_| !self.ends())?;
-            Some((text(name), Cursor::of(it).map(|cursor| cursor.position)))
+        let subscriptions = self.handled.subscriptions.iter().filter_map(|it| {
+            let name = it.topic.strip_prefix(&prefix[..]).filter(|_| !self.ends())?;
+            Some((text(name), it.after))
         });
         subscriptions.collect()
     }
@@ -136,7 +143,9 @@ impl<E: Entity> Effects<E> {
         topic: Topic<M>,
         name: &str,
     ) -> bool {
-        self.cancels(&topic.key(name))
+        let topic = topic.key(name);
+        self.handled.unsubscribed.iter().any(|it| it[..] == topic[..])
+            && self.handled.subscriptions.iter().all(|it| it.topic[..] != topic[..])
     }
 
     /// The lines for the log.
@@ -154,33 +163,31 @@ impl<E: Entity> Effects<E> {
     /// The argument of [`Cx::end_after`](crate::entity::Cx::end_after).
     #[must_use]
     pub fn ends_after(&self) -> Option<Duration> {
-        self.handled.timers.iter().find(|it| it.name == END_TIMER).map(|it| self.until(it))
+        self.handled.end_change.time().map(|at| self.until(at))
     }
 
     /// Whether an earlier `end_after` is undone.
     #[must_use]
     pub fn cancels_end(&self) -> bool {
-        self.cancels_timer(END_TIMER)
+        self.handled.end_change == EndChange::Cancel
     }
 
-    fn cancels(&self, name: &[u8]) -> bool {
-        self.handled.cancelled.iter().any(|cancelled| cancelled[..] == *name)
-            && self.handled.timers.iter().all(|timer| timer.name[..] != *name)
-    }
-
-    fn until(&self, timer: &Timer) -> Duration {
-        Duration::from_millis(timer.at.saturating_sub(self.now))
+    fn until(&self, at: WallMillis) -> Duration {
+        Duration::from_millis(at.saturating_sub(self.now))
     }
 }
 
 impl<E> fmt::Debug for Effects<E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Handled { outbox, timers, cancelled, ends, .. } = &self.handled;
+        let Handled { outbox, timers, .. } = &self.handled;
         f.debug_struct("Effects")
             .field("outbox", &Vec::from_iter(outbox.iter().map(|it| (&it.to, &it.message))))
             .field("timers", &Vec::from_iter(timers.iter().map(|it| (&it.name, &it.message))))
-            .field("cancelled", cancelled)
-            .field("ends", ends)
+            .field("cancelled_timers", &self.handled.cancelled_timers)
+            .field("subscriptions", &self.handled.subscriptions)
+            .field("unsubscribed", &self.handled.unsubscribed)
+            .field("end_change", &self.handled.end_change)
+            .field("ends", &self.handled.ends)
             .finish()
     }
 }

@@ -264,10 +264,11 @@ mod tests {
     #[test]
     fn only_subscribers_are_read_after_the_startup_scan() {
         let store = VolatileStore::default();
-        let subscription = entity::subscriptions::timer(b"@topic/t/a", "M", Some(1));
-        for (key, timer) in [("e/subscriber", subscription), ("e/other", entity::Timer::default())]
-        {
-            let stored = StoredEntity { timers: vec![timer], ..StoredEntity::default() };
+        let subscription =
+            entity::Subscription { topic: "@topic/t/a".into(), ..Default::default() };
+        for (key, subscriptions) in [("e/subscriber", vec![subscription]), ("e/other", vec![])] {
+            let timers = vec![entity::Timer::default()];
+            let stored = StoredEntity { timers, subscriptions, ..StoredEntity::default() };
             let datum = KeyData::Entity(stored.into()).store(None);
             let record =
                 Record { stamp: Default::default(), datum, dedup: Default::default(), pages: None };

@@ -139,6 +139,17 @@ fn a_subscription_starts_at_the_end_and_a_repetition_keeps_its_position() {
 }
 
 #[test]
+fn a_paused_subscriber_gets_no_delivery_and_keeps_its_position() {
+    let mut keys = subscribed(&[Step::Nothing]);
+    let delayed = keys.delivery().unwrap();
+    keys.edit(key(), |entity| entity.is_paused = true);
+    keys.execute(&delayed).unwrap();
+    assert!(keys.delivery().is_none() && keys.reader().positions.is_empty());
+    keys.redis("entity|resume reader/r").unwrap();
+    assert_eq!(keys.consume().positions, [1]);
+}
+
+#[test]
 fn a_delivery_to_an_earlier_subscription_has_no_effect() {
     let mut keys = subscribed(&[Step::Nothing]);
     let delayed = keys.delivery().unwrap();

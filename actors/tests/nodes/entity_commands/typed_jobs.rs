@@ -5,11 +5,11 @@ use serde::{Deserialize, Serialize};
 use simpledynamo_actors::entity::{self, Cx, Entity, EntityTypes, Handle, Job, JobAnswer};
 use simpledynamo_data::{
     entity::{
-        EntitySnapshot, jobs, pause, state,
-        typed_jobs::{self, JobEnd},
+        EntitySnapshot,
+        jobs::{self, JobEnd, LeasedJob},
+        state,
     },
     frame::Frame,
-    types::{KeyData, StoredEntity},
     value::{Key, database::Database},
 };
 
@@ -59,11 +59,11 @@ fn started_job(keys: &mut Keys) -> Key {
 
 fn success(job: &Key, result: &str) -> Vec<u8> {
     let result = entity::encode_job_value(&result.to_owned()).unwrap();
-    typed_jobs::answer_body(job, JobEnd::Succeeded, &result, 1).to_vec()
+    jobs::answer_body(job, JobEnd::Succeeded, &result, 1).to_vec()
 }
 
 fn answer(keys: &mut Keys, job: &Key, body: &[u8]) -> Result<Frame, String> {
-    keys.execute(&args_of(typed_jobs::answer(KEY, job, body)))
+    keys.execute(&args_of(jobs::answer(KEY, job, body)))
 }
 
 fn snapshot(reply: Result<Frame, String>) -> EntitySnapshot {
@@ -83,7 +83,10 @@ fn a_job_knows_the_database_of_its_entity() {
     keys.database = database;
     let job = started_job(&mut keys);
     keys.database = Database::ZERO;
-    assert_eq!(snapshot(keys.execute(&args_of(jobs::postpone(&job, 0, 9)))).version, 3);
+    let Ok(Frame::Bulk(leased)) = keys.execute(&args_of(jobs::postpone(&job, 0, 9))) else {
+        panic!("no lease")
+    };
+    assert_eq!(LeasedJob::read(&leased).unwrap().database, database);
     assert_eq!(keys.execute(&args_of(jobs::bury(&job, 8, "stale"))), Ok(Frame::Int(0)));
     keys.execute(&args_of(jobs::bury(&job, 9, "down"))).unwrap();
     keys.database = database;
@@ -146,12 +149,21 @@ fn an_answer_that_finds_the_space_taken_by_another_is_repeated() {
 fn a_worker_does_not_delete_a_job_that_a_restore_has_written() {
     let mut keys = keys();
     let job = started_job(&mut keys);
-    let running = keys.stored[&job].clone();
-    let mut restored = StoredEntity::without_tables(&running.0).unwrap();
-    pause::pause(&mut restored);
-    let restored = (KeyData::Entity(restored.into()).store(None), running.1);
-    for (stored, deleted) in [(restored, 0), (running, 1)] {
-        keys.stored.insert(job.clone(), stored);
-        assert_eq!(keys.execute(&args_of(typed_jobs::finish(&job))), Ok(Frame::Int(deleted)));
+    for (is_paused, deleted) in [(true, 0), (false, 1)] {
+        keys.edit(job.clone(), |stored| stored.is_paused = is_paused);
+        assert_eq!(keys.execute(&args_of(jobs::finish(&job))), Ok(Frame::Int(deleted)));
     }
+}
+
+#[test]
+fn a_paused_job_is_neither_taken_nor_renewed_nor_buried_by_its_worker() {
+    let mut keys = keys();
+    let job = started_job(&mut keys);
+    keys.execute(&args_of(jobs::postpone(&job, 0, 9))).unwrap();
+    keys.edit(job.clone(), |stored| stored.is_paused = true);
+    keys.context.wall = 10;
+    for lease in [0, 9] {
+        assert_eq!(keys.execute(&args_of(jobs::postpone(&job, lease, 20))), Ok(Frame::Nil));
+    }
+    assert_eq!(keys.execute(&args_of(jobs::bury(&job, 9, "down"))), Ok(Frame::Int(0)));
 }

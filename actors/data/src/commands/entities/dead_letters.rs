@@ -2,22 +2,18 @@
 
 use super::{
     arity_error,
-    delivery::shortened,
-    handling::{exceeded_limit, load, span_of_write, store},
-    typed_jobs::answer_exhausted,
+    effects::exceeded_limit,
+    handling::{load, store},
+    jobs,
 };
 use crate::{
     commands::{
         execution::{CommandResult, Execution, Stop},
         hashes::{read_hash, write_hash},
     },
-    common::{args::SYNTAX, number::integer},
-    entity::{
-        DEAD_LETTERS, DeadLetter, DeliveryKind, DeliveryOutcome, DeliveryReport, NOT_RETRYABLE,
-        SpanId, jobs,
-    },
+    entity::{DEAD_LETTERS, DeadLetter, DeadLetterPayload, DeliveryKind, NOT_RETRYABLE},
     frame::Frame,
-    types::entity::{DeliveryState, OutgoingMessage, StoredEntity, Timer},
+    types::entity::{DeliveryState, OutgoingMessage, Timer},
     value::database::Database,
 };
 use bytes::Bytes;
@@ -38,60 +34,25 @@ pub(super) fn bury(exec: &mut Execution, letter: &DeadLetter) -> Result<(), Stop
     })
 }
 
-pub(super) fn bury_job(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
-    let [_, key, lease, reason] = args else { return Err(arity_error(args).into()) };
-    let lease = integer(lease).and_then(|at| u64::try_from(at).ok()).ok_or(SYNTAX)?;
-    let (name, id) = jobs::names(key).ok_or(SYNTAX)?;
-    let job = load(exec, key)?;
-    let Some(timer) = job.timers.first().filter(|timer| lease == 0 || timer.at == lease) else {
-        return Ok(Frame::Int(0));
-    };
-    let DeliveryState { span, parent, .. } = timer.delivery;
-    let mut letter = DeadLetter {
-        kind: DeliveryKind::Job,
-        from: key.slice_ref(jobs::sender(id).as_bytes()),
-        to: key.clone(),
-        message: key.slice_ref(name.as_bytes()),
-        body: Some(job.state.clone()),
-        reason: shortened(&String::from_utf8_lossy(reason)),
-        tries: job.version,
-        at: exec.wall(),
-        span: if span == SpanId::NONE { span_of_write(exec, key)? } else { span },
-        parent,
-        timer: Bytes::new(),
-        period: 0,
-    };
-    if !timer.message.is_empty() {
-        let database = usize::try_from(timer.period).ok().and_then(Database::new).ok_or(SYNTAX)?;
-        exec.within(database, |exec| {
-            answer_exhausted(exec, &letter.from, key, &letter.reason, letter.tries)
-        })?;
-        // A retry would contradict the answer.
-        letter.forbid_retry();
-    }
-    bury(exec, &letter)?;
-    exec.put(key, None)?;
-    Ok(DeliveryReport { outcome: DeliveryOutcome::Dead, letter }.into_frame())
-}
-
 pub(super) fn retry(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, letters, id] = args else { return Err(arity_error(args).into()) };
     let Some(packed) = read_hash(exec, letters)?.get(id)? else { return Ok(Frame::Int(0)) };
     let letter = DeadLetter::read(packed).ok_or("ERR the dead letter cannot be decoded")?;
-    let is_answered = letter.kind == DeliveryKind::Ask || letter.payload().is_some();
-    let DeadLetter { kind, from, to, message, body, span, parent, timer, period, .. } = letter;
+    let DeadLetter { kind, from, to, message, span, parent, answer, timer, period, .. } = letter;
     let final_error = |why: &str| Stop::from(format!("{NOT_RETRYABLE}: {why}"));
-    let body = body.ok_or_else(|| {
-        final_error(if is_answered {
-            "its sender was told that it failed"
-        } else {
-            "it was too large to keep"
-        })
-    })?;
+    let body = match letter.payload {
+        DeadLetterPayload::Retryable(body) => body,
+        DeadLetterPayload::TooLarge if kind != DeliveryKind::Ask => {
+            return Err(final_error("it was too large to keep"));
+        }
+        DeadLetterPayload::ForDisplay(_) | DeadLetterPayload::TooLarge => {
+            return Err(final_error("its sender was told that it failed"));
+        }
+    };
     let (at, delivery) = (exec.wall(), DeliveryState { span, parent, failures: 0 });
     write_hash(exec, letters, 1, |hash| hash.remove(id))?;
     if kind == DeliveryKind::Job {
-        store(exec, &to, StoredEntity::job(at, body, delivery))?;
+        jobs::create(exec, &to, body, None, delivery)?;
         return Ok(Frame::Int(1));
     }
     let (database, from) = Database::of(&from);
@@ -104,13 +65,13 @@ pub(super) fn retry(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
             if !timer.is_empty() && sender.timers.iter().any(|other| other.name == timer) {
                 return Err(final_error("another timer has taken its name"));
             }
-            sender.timers.push(Timer { at, message, body, name: timer, period, delivery });
+            let timer = Timer { at, message, body, name: timer, period, ..Timer::default() };
+            sender.set_timer(Timer { delivery, ..timer });
         } else {
             let to = to.slice_ref(Database::of(&to).1);
             let outgoing = OutgoingMessage { to, message, body, kind, ..Default::default() };
-            sender.outbox.push_back(OutgoingMessage { delivery, answer: timer, ..outgoing });
+            sender.outbox.push_back(OutgoingMessage { delivery, answer, ..outgoing });
         }
-        super::handling::choose_encoding(&mut sender);
         match exceeded_limit(&sender, exec.value_bytes_max()) {
             Some(why) => Err(format!("ERR the sender cannot take the message back: {why}").into()),
             None => store(exec, from, sender).map(|()| Frame::Int(1)),

@@ -7,18 +7,19 @@
 use super::{
     arity_error,
     dead_letters::bury,
-    handling::{HandlingResult, Incoming, end, handle, load, span_of_write, store},
+    effects::{end, span_of_write},
+    handling::{HandlingResult, Incoming, handle, load, store},
 };
 use crate::{
     commands::execution::{CommandResult, Execution, Stop},
     common::failure,
     entity::{
-        self, BACKOFF, BodyForm, DeadLetter, Decline, DeliveryKind, DeliveryOutcome,
-        DeliveryReport, END_TIMER, HandlerRefusal, RefusalCause, SpanId, heads,
+        self, BACKOFF, BodyForm, DeadLetter, DeadLetterPayload, Decline, DeliveryKind,
+        DeliveryOutcome, DeliveryReport, HandlerRefusal, RefusalCause, SpanId, heads,
         observer::{ObservedMessage, held_until},
     },
     frame::Frame,
-    types::entity::{DeliveryState, OutgoingMessage, StoredEntity, Timer},
+    types::entity::{DeliveryState, DueTimer, OutgoingMessage, ScheduledEnd, StoredEntity, Timer},
     value::{NEVER, database::Database},
 };
 use bytes::Bytes;
@@ -111,13 +112,14 @@ pub(super) fn describe(exec: &Execution, key: &[u8], outgoing: &OutgoingMessage)
         from: stored(key),
         to: stored(&outgoing.to),
         message: outgoing.message.clone(),
-        body: Some(outgoing.body.clone()),
+        payload: DeadLetterPayload::Retryable(outgoing.body.clone()),
         reason: String::new(),
         tries: outgoing.delivery.failures + 1,
         at: exec.wall(),
         span: outgoing.delivery.span,
         parent: outgoing.delivery.parent,
-        timer: outgoing.answer.clone(),
+        answer: outgoing.answer.clone(),
+        timer: Bytes::new(),
         period: 0,
     }
 }
@@ -140,14 +142,26 @@ pub(super) fn wake(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         if !reports.is_empty() && entity.changed_row_bytes() >= ROW_BYTES_PER_WAKE {
             break;
         }
-        let Some((index, _)) = entity.next_timer(exec.wall()) else { break };
-        let timer = entity.timers.remove(index);
-        if let Some(at) = held_until(exec.wall(), || ObservedMessage::timer(key, &timer)) {
-            entity.timers.push(Timer { at, ..timer });
+        let Some(next) = entity.next_timer(exec.wall()) else { break };
+        if let Some(at) = held_until(exec.wall(), || observed(key, next)) {
+            match next {
+                DueTimer::Message(index, _) => {
+                    let timer = entity.timers.remove(index);
+                    entity.set_timer(Timer { at, ..timer });
+                }
+                DueTimer::End(end) => entity.schedule_end(Some(ScheduledEnd { at, ..end })),
+            }
             progress = Some(Frame::Nil);
             store(exec, key, entity)?;
             continue;
         }
+        let timer = match next {
+            DueTimer::Message(index, _) => entity.timers.remove(index),
+            DueTimer::End(scheduled) => {
+                reports.push(fire_end(exec, key, entity, scheduled)?);
+                continue;
+            }
+        };
         let is_head = reports.is_empty() && heads::include(options, timer.delivery.span);
         let mode = if is_head { TryMode::of(options) } else { TryMode::Tentative };
         match fire(exec, key, entity, timer, mode) {
@@ -156,6 +170,35 @@ pub(super) fn wake(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         }
     }
     Ok(Frame::Array(reports.into_iter().map(DeliveryReport::into_frame).chain(progress).collect()))
+}
+
+fn observed(key: &Bytes, next: DueTimer<'_>) -> ObservedMessage {
+    match next {
+        DueTimer::Message(_, it) => {
+            ObservedMessage::own(key, &it.message, &it.body, it.delivery.span)
+        }
+        DueTimer::End(it) => {
+            ObservedMessage::own(key, &Bytes::new(), &Bytes::new(), it.delivery.span)
+        }
+    }
+}
+
+fn fire_end(
+    exec: &mut Execution,
+    key: &Bytes,
+    mut entity: StoredEntity,
+    ScheduledEnd { delivery, .. }: ScheduledEnd,
+) -> Result<DeliveryReport, Stop> {
+    end(&mut entity)?;
+    store(exec, key, entity)?;
+    let outgoing = OutgoingMessage {
+        to: key.clone(),
+        message: ScheduledEnd::LABEL.into(),
+        kind: DeliveryKind::Timer,
+        delivery,
+        ..OutgoingMessage::default()
+    };
+    Ok(DeliveryReport { outcome: DeliveryOutcome::Handled, letter: describe(exec, key, &outgoing) })
 }
 
 /// Fires a timer that has been removed from `entity`, and stores the result.
@@ -172,18 +215,12 @@ fn fire(
     let outgoing = OutgoingMessage { to, message, body, kind, delivery, ..Default::default() };
     let (name, period) = (timer.name.clone(), timer.period);
     let mut letter = DeadLetter { timer: name, period, ..describe(exec, key, &outgoing) };
-    if timer.name == END_TIMER {
-        end(&mut entity)?;
-        store(exec, key, entity)?;
-        letter.message = timer.name;
-        return Ok(DeliveryReport { outcome: DeliveryOutcome::Handled, letter });
-    }
     // The next repetition is stored first, so that the handler can cancel or replace it.
     let mut receiver = entity.clone();
     if let Some(missed) = (now - timer.at).checked_div(period) {
         let at = timer.at.saturating_add(period.saturating_mul(missed + 1)).min(NEVER - 1);
         let delivery = DeliveryState { span: delivery.span.child(0), failures: 0, ..delivery };
-        receiver.timers.push(Timer { at, delivery, ..timer.clone() });
+        receiver.set_timer(Timer { at, delivery, ..timer.clone() });
     }
     let incoming = stored_message(&outgoing, None);
     let refusal = match try_message(exec, Ok(Rc::new(receiver)), &incoming, mode)? {
@@ -196,7 +233,7 @@ fn fire(
     letter.reason = shortened(&refusal.text);
     if let Some(pause) = backoff(delivery, &refusal) {
         timer.delivery.failures += 1;
-        entity.timers.push(Timer { at: now + pause, ..timer });
+        entity.set_timer(Timer { at: now + pause, ..timer });
         if entity.size_above(exec.value_bytes_max()).is_none() {
             store(exec, key, entity)?;
             return Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter });

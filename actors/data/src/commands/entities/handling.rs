@@ -1,30 +1,24 @@
-//! Message handling: runs a handler, and computes the entity that results.
+//! Message handling: runs a handler, and stores the entity that results.
 
-use super::{idempotency, tables, topics::last_position};
-use crate::entity::{TAG_SEPARATOR, pause, subscriptions, topics, typed_jobs};
+use super::{
+    effects::{add_effects, exceeded_limit},
+    idempotency, tables,
+};
 use crate::{
     commands::execution::{Execution, Stop},
-    common::{failure::FailureText, splitmix},
+    common::failure::FailureText,
     entity::{
-        self, BACKOFF, BodyForm, DeliveryKind, Handled, HandlerRefusal, Handling, HandlingError,
-        RefusalCause, SpanId, Waiter, jobs,
+        self, BACKOFF, BodyForm, DeliveryKind, HandlerRefusal, Handling, HandlingError,
+        RefusalCause, SpanId, TAG_SEPARATOR, Waiter,
     },
     types::{
-        entity::{DeliveryState, OutgoingMessage, StoredEntity, Timer},
+        entity::{OutgoingMessage, StoredEntity},
         packed::Packer,
     },
-    value::{Key, database::Database},
 };
 use bytes::Bytes;
 use std::rc::Rc;
 
-/// The most outgoing messages and timers that one entity may hold in total. Stops message loops.
-const PENDING_MAX: usize = 10_000;
-/// A smaller outbox keeps an encoding that older versions read.
-const COMPACT_BYTES_MIN: usize = 512;
-const COMPACT_TIMERS_MIN: usize = 64;
-/// The longest key of a receiver. It leaves room for a database prefix.
-const RECEIVER_BYTES_MAX: usize = 65_000;
 /// An unknown name is cut to this many characters, because a client can send any name.
 const NAME_CHARS_MAX: usize = 64;
 
@@ -48,17 +42,8 @@ pub(super) fn load(exec: &mut Execution, key: &[u8]) -> Result<Rc<StoredEntity>,
 }
 
 /// Writes an entity. One that has ended stays only while it has messages or idempotency records.
-pub(super) fn store(
-    exec: &mut Execution,
-    key: &[u8],
-    mut entity: StoredEntity,
-) -> Result<(), Stop> {
-    // The new work of a restored entity waits too, because its receivers may not be restored yet.
-    if exec.read::<StoredEntity>(key)?.is_some_and(|stored| pause::is_paused(&stored)) {
-        pause::pause(&mut entity);
-    }
-    entity.is_compact &= !(entity.outbox.is_empty() && entity.timers.is_empty());
-    let is_finished = entity.has_ended && entity.outbox.is_empty() && entity.timers.is_empty();
+pub(super) fn store(exec: &mut Execution, key: &[u8], entity: StoredEntity) -> Result<(), Stop> {
+    let is_finished = entity.has_ended && entity.pending() == 0 && !entity.is_paused;
     let expires_at = is_finished.then(|| idempotency::needed_until(&entity));
     if expires_at.is_some_and(|at| at <= exec.wall()) {
         return exec.put(key, None).map(drop);
@@ -206,112 +191,4 @@ pub(super) fn answer_to(
         kind: DeliveryKind::Answer,
         ..OutgoingMessage::default()
     }
-}
-
-/// Derives a span id for a message that has none, from the write that needs it.
-pub(super) fn span_of_write(exec: &mut Execution, key: &[u8]) -> Result<SpanId, Stop> {
-    let mut state = Key::from(key).prefix() ^ exec.wall();
-    Ok(SpanId::new(splitmix::next(&mut state), false).child(exec.version(key)?))
-}
-
-fn add_effects(
-    exec: &mut Execution,
-    entity: &mut StoredEntity,
-    incoming: &Incoming<'_>,
-    Handled { outbox, timers, cancelled, ends, .. }: Handled,
-) -> Result<(), Stop> {
-    if !cancelled.is_empty() {
-        entity.timers.retain(|timer| !cancelled.contains(&timer.name));
-    }
-    if !(outbox.is_empty() && timers.is_empty()) {
-        let (now, version, parent) = (exec.wall(), exec.version(incoming.key)?, incoming.span);
-        // An untraced command may handle several messages, so the counter starts at what is stored.
-        let (base, mut index) = match parent {
-            SpanId::NONE => {
-                (span_of_write(exec, incoming.key)?, entity.outbox.len() + entity.timers.len())
-            }
-            span => (span, 0),
-        };
-        let mut next_delivery = || {
-            index += 1;
-            DeliveryState { span: base.child(index as u64), parent, failures: 0 }
-        };
-        for mut outgoing in outbox {
-            if jobs::is_job(&outgoing.to) && !typed_jobs::is_addressed_by(&outgoing) {
-                // The time, key version and outbox position make the job id unique.
-                let suffix = format!("-{now}-{version}-{}", entity.outbox.len());
-                outgoing.to = [&outgoing.to[..], incoming.key, suffix.as_bytes()].concat().into();
-            }
-            entity.outbox.push_back(OutgoingMessage { delivery: next_delivery(), ..outgoing });
-        }
-        for mut timer in timers {
-            timer.delivery = next_delivery();
-            if topics::is_topic(&timer.name) {
-                subscribe(exec, entity, timer)?;
-            } else {
-                entity.timers.push(timer);
-            }
-        }
-    }
-    choose_encoding(entity);
-    if ends {
-        end(entity)?;
-    }
-    Ok(())
-}
-
-/// Ends an entity. The answers of its jobs end with it, because they would bring it back.
-pub(super) fn end(entity: &mut StoredEntity) -> Result<(), Stop> {
-    entity.outbox.retain(|it| it.answer != typed_jobs::STORED_ANSWER);
-    Ok(entity.end()?)
-}
-
-fn subscribe(
-    exec: &mut Execution,
-    entity: &mut StoredEntity,
-    mut timer: Timer,
-) -> Result<(), Stop> {
-    if let Some(stored) = entity.timers.iter_mut().find(|it| it.name == timer.name) {
-        // Another position would skip or repeat messages.
-        stored.message = timer.message;
-        return Ok(());
-    }
-    if timer.name.len() > RECEIVER_BYTES_MAX {
-        return Err(format!("ERR a topic's key has at most {RECEIVER_BYTES_MAX} bytes").into());
-    }
-    if timer.body.is_empty() {
-        // The read is part of the transaction, so the entity gets exactly the later publications.
-        let last = exec.within(Database::ZERO, |exec| last_position(exec, &timer.name))?;
-        timer.body = subscriptions::timer_body(last);
-    }
-    entity.timers.push(timer);
-    Ok(())
-}
-
-/// Gives an entity the compact encoding if its outbox needs it or gains from it.
-pub(super) fn choose_encoding(entity: &mut StoredEntity) {
-    let outbox = &entity.outbox;
-    let bytes = outbox.iter().skip(1).map(|it| it.to.len() + it.body.len()).sum::<usize>();
-    entity.is_compact |= bytes >= COMPACT_BYTES_MIN
-        || entity.timers.len() >= COMPACT_TIMERS_MIN
-        || outbox.iter().any(|it| entity::is_sink(&it.to));
-}
-
-pub(super) fn exceeded_limit(entity: &StoredEntity, bytes_max: usize) -> Option<String> {
-    if entity.outbox.len() + entity.timers.len() > PENDING_MAX {
-        return Some(format!("it would have more than {PENDING_MAX} pending messages and timers"));
-    }
-    if entity.outbox.iter().any(|outgoing| outgoing.to.len() > RECEIVER_BYTES_MAX) {
-        return Some(format!("a receiver's key would have more than {RECEIVER_BYTES_MAX} bytes"));
-    }
-    // A delivery can renumber the interned strings, which must not make the entity too large.
-    let reserve =
-        if entity.is_compact { 4 * (entity.outbox.len() + entity.timers.len()) } else { 0 };
-    entity.size_above(bytes_max.saturating_sub(reserve)).map(|bytes| {
-        let bytes = bytes + reserve;
-        format!(
-            "the entity would have {bytes} bytes: the largest value has {bytes_max} \
-             (limits.value_bytes)"
-        )
-    })
 }

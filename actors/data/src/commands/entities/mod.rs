@@ -3,23 +3,23 @@
 
 mod dead_letters;
 mod delivery;
+mod effects;
 mod fencing;
 mod handling;
 mod idempotency;
+mod jobs;
 mod outbox;
 mod repetition;
-mod resumption;
 mod subscriptions;
 mod tables;
 mod topics;
-mod typed_jobs;
 
 use super::arity_error;
 use crate::commands::execution::Stop;
+use crate::entity::jobs::{ANSWER, FINISH};
 use crate::entity::pause::RESUME;
 use crate::entity::subscriptions::CONSUME;
 use crate::entity::topics::{MESSAGES, PUBLISH, is_topic};
-use crate::entity::typed_jobs::{ANSWER, FINISH};
 use crate::entity::{Decline, HandlerRefusal, RefusalCause};
 use crate::types::stream::Stream;
 use crate::{
@@ -27,17 +27,13 @@ use crate::{
         execution::{CommandResult, Execution},
         spec::{CommandHandler, CommandSpec, reader, writer},
     },
-    common::{args::SYNTAX, number::integer},
     entity::{
         ASK, ATOMIC, BURY, CALL, DELETE, DELIVER, EXISTS, EntitySnapshot, Invocation, LOOK,
         POSTPONE, RETRY, ROWS, STATE, SpanId, WAKE, fencing::FENCED, invocation, producer,
     },
     frame::Frame,
-    types::{
-        entity::{StoredEntity, Timer},
-        packed,
-    },
-    value::{CollectionType, WallMillis},
+    types::{StoredEntity, packed},
+    value::CollectionType,
 };
 use bytes::Bytes;
 use handling::{Incoming, handle, load, store};
@@ -61,19 +57,19 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     reader(STATE, -2, state).deterministic().about(GROUP, "-", "Returns an entity's stored state."),
     reader(ROWS, -2, tables::rows).deterministic()
         .about(GROUP, "-", "Returns an entity's tables, or rows of one."),
-    writer(POSTPONE, -4, postpone).about(GROUP, "-", "Takes or renews a job's lease."),
+    writer(POSTPONE, -4, jobs::postpone).about(GROUP, "-", "Takes or renews a job's lease."),
     writer(DELIVER, -2, outbox::deliver).flags(&["write", "movablekeys"])
         .about(GROUP, "-", "Delivers outgoing messages."),
     writer(PUBLISH, 4, topics::publish).about(GROUP, "-", "Appends a message to a topic."),
     reader(MESSAGES, 3, topics::messages).about(GROUP, "-", "Returns a topic's next messages."),
     writer(CONSUME, -5, subscriptions::consume)
         .about(GROUP, "-", "Delivers a topic's messages to a subscribed entity."),
-    writer(BURY, 4, dead_letters::bury_job).about(GROUP, "-", "Makes a dead letter of a job."),
-    writer(ANSWER, 4, typed_jobs::answer).about(GROUP, "-", "Gives an entity the answer of its job."),
-    writer(FINISH, 2, typed_jobs::finish).allowed_on_full_disk()
+    writer(BURY, 4, jobs::bury).about(GROUP, "-", "Makes a dead letter of a job."),
+    writer(ANSWER, 4, jobs::answer).about(GROUP, "-", "Gives an entity the answer of its job."),
+    writer(FINISH, 2, jobs::finish).allowed_on_full_disk()
         .about(GROUP, "-", "Deletes a job that has answered."),
     writer(RETRY, 3, dead_letters::retry).about(GROUP, "-", "Retries a dead letter."),
-    writer(RESUME, 2, resumption::resume).about(GROUP, "-", "Ends the pause of a restored entity."),
+    writer(RESUME, 2, resume).about(GROUP, "-", "Ends the pause of a restored entity."),
 ];
 
 /// Handles a client's messages. If one is refused, the error discards the effects of all.
@@ -132,7 +128,7 @@ fn delete(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     if entity.has_ended {
         return Ok(Frame::Int(0));
     }
-    handling::end(&mut entity)?;
+    effects::end(&mut entity)?;
     store(exec, key, entity)?;
     Ok(Frame::Int(1))
 }
@@ -149,37 +145,23 @@ fn state(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     if seen.first().is_some_and(|seen| *seen == version.to_string()) {
         return Ok(Frame::Nil);
     }
-    let stored: Rc<StoredEntity> = if is_topic(key) {
+    let (type_version, state) = if is_topic(key) {
         // Subscribers watch a topic like an entity whose state is the last id.
-        let state = exec.read_or_empty::<Stream>(key)?.last_id().to_string().into();
-        Rc::new(StoredEntity { state, ..StoredEntity::default() })
+        (0, exec.read_or_empty::<Stream>(key)?.last_id().to_string().into())
     } else {
-        exec.read_or_empty(key)?
+        let entity = exec.read_or_empty::<StoredEntity>(key)?;
+        (entity.version, entity.state.clone())
     };
-    Ok(Frame::Bulk(EntitySnapshot::of(version, &stored).pack()))
+    Ok(Frame::Bulk(EntitySnapshot { version, type_version, state }.pack()))
 }
 
-fn postpone(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
-    let [_, key, lease, next, error @ ..] = args else { return Err(arity_error(args).into()) };
-    let time = |arg: &Bytes| integer(arg).and_then(|at| WallMillis::try_from(at).ok());
-    let (Some(lease), Some(next)) = (time(lease), time(next)) else { return Err(SYNTAX.into()) };
-    let now = exec.wall();
-    let Some(stored) = exec.read::<StoredEntity>(key)? else { return Ok(Frame::Nil) };
-    let is_available = |timer: &Timer| timer.at == lease || timer.at <= now;
-    if !stored.timers.first().is_some_and(is_available) {
-        return Ok(Frame::Nil);
+fn resume(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key] = args else { return Err(arity_error(args).into()) };
+    let kind = exec.get(key)?.and_then(|live| live.content.kind());
+    if kind != Some(CollectionType::Entity) || !load(exec, key)?.is_paused {
+        return Ok(Frame::Int(0));
     }
-    exec.write::<StoredEntity, _>(key, |job| {
-        // A job's `version` counts how often a worker has started it. Renewing a lease does not
-        // count.
-        job.version += u64::from(job.timers.first().is_none_or(|timer| timer.at != lease));
-        job.timers.iter_mut().for_each(|timer| timer.at = next);
-        if let Some((timer, error)) = job.timers.first_mut().zip(error.first()) {
-            timer.body = Bytes::copy_from_slice(error);
-        }
-        let Timer { delivery, period: database, .. } =
-            job.timers.first().cloned().unwrap_or_default();
-        let spans = (delivery.span, delivery.parent);
-        Frame::Bulk(EntitySnapshot { spans, ..EntitySnapshot::of(database, job) }.pack())
-    })
+    let entity = Rc::unwrap_or_clone(load(exec, key)?);
+    store(exec, key, StoredEntity { is_paused: false, ..entity })?;
+    Ok(Frame::Int(1))
 }

@@ -4,20 +4,22 @@
 
 use super::{
     arity_error,
-    handling::{answer_to, exceeded_limit, is_known, load, store},
+    effects::exceeded_limit,
+    handling::{answer_to, is_known, load, store},
 };
 use super::{
     delivery::{
         TryMode, backoff, describe, give_up, is_decline, shortened, stored_message, try_message,
     },
+    jobs::deliver as deliver_to_job,
     topics::append,
-    typed_jobs,
 };
 use crate::{
     commands::execution::{CommandResult, Execution, Stop},
     entity::{
         self, DeadLetter, DeliveryKind, DeliveryOutcome, DeliveryReport, HandlerRefusal,
-        RefusalCause, SpanId, heads, jobs,
+        RefusalCause, SpanId, heads,
+        jobs::{self, JobRequest},
     },
     frame::Frame,
     types::entity::{DeliveryState, OutgoingMessage, StoredEntity},
@@ -189,11 +191,10 @@ fn select(
 ) -> Vec<usize> {
     let mut blocked = BTreeSet::from_iter(excluded.iter().chain(blocked));
     let (mut positions, mut key_bytes) = (Vec::new(), 0);
-    for (position, OutgoingMessage { to, message, not_before, delivery, .. }) in
-        sender.outbox.iter().enumerate()
-    {
+    for (position, outgoing) in sender.outbox.iter().enumerate() {
+        let OutgoingMessage { to, message, delivery, .. } = outgoing;
         let is_known = jobs::is_job(to) || entity::is_sink(to) || is_known(exec, to, message);
-        if !is_known || *not_before > exec.wall() || blocked.contains(to) {
+        if !is_known || !sender.is_due(outgoing, exec.wall()) || blocked.contains(to) {
             blocked.insert(to);
             continue;
         }
@@ -207,8 +208,7 @@ fn select(
         }
     }
     if positions.is_empty() {
-        let mut heads = sender.outbox_heads().filter(|(_, it)| !excluded.contains(&it.to));
-        let due = heads.find(|(_, it)| it.not_before <= exec.wall());
+        let due = sender.due_heads(exec.wall()).find(|(_, it)| !excluded.contains(&it.to));
         positions.extend(due.map(|(position, _)| position));
     }
     positions
@@ -233,15 +233,9 @@ impl Batch<'_> {
     ) -> Result<Option<DeliveryReport>, Stop> {
         let Some(outgoing) = self.sender.outbox.remove(index) else { return Ok(None) };
         self.bytes += outgoing.body.len();
-        if entity::typed_jobs::is_addressed_by(&outgoing) {
-            return typed_jobs::deliver(exec, self.key, &mut self.sender, outgoing).map(|()| None);
-        }
-        if jobs::is_job(&outgoing.to) {
-            // Workers look for jobs only in database 0.
-            let job = StoredEntity::job(exec.wall(), outgoing.body, outgoing.delivery);
-            return exec
-                .within(Database::ZERO, |exec| store(exec, &outgoing.to, job))
-                .map(|()| None);
+        if let Some(request) = JobRequest::of(&outgoing) {
+            deliver_to_job(exec, self.key, &mut self.sender, request, outgoing)?;
+            return Ok(None);
         }
         let mut letter = describe(exec, self.key, &outgoing);
         let refusal = if outgoing.to == entity::LOG {
@@ -334,16 +328,14 @@ fn after_refusal(
             DeliveryState { span: delivery.span.child(0), parent: delivery.span, failures: 0 };
         sender.outbox.push_back(OutgoingMessage { delivery, ..answer });
         // Each ask that is postponed below needs space for its time.
-        let reserve = if sender.is_compact { 8 * sender.outbox.len() } else { 0 };
+        let reserve = 8 * sender.outbox.len();
         is_answered = exceeded_limit(sender, max.saturating_sub(reserve)).is_none();
         if is_answered {
             // A retry would contradict the answer.
             letter.forbid_retry();
         } else {
             sender.outbox.pop_back();
-            if sender.is_compact
-                && sender.outbox.iter().any(|it| it.kind == DeliveryKind::Answer && it.to == *key)
-            {
+            if sender.outbox.iter().any(|it| it.kind == DeliveryKind::Answer && it.to == *key) {
                 // The earlier answers of a multicast leave first, and free the space.
                 let not_before = exec.wall() + ANSWER_PAUSE;
                 sender.outbox.insert(index, OutgoingMessage { not_before, ..outgoing });

@@ -17,11 +17,11 @@ use crate::{
     entity::{
         DeadLetter, DeliveryOutcome, DeliveryReport, Waiter,
         observer::{ObservedMessage, held_until},
-        subscriptions::{Cursor, TopicEvent, timer_body},
+        subscriptions::{Cursor, TopicEvent},
         topics::TopicPage,
     },
     frame::Frame,
-    types::entity::{DeliveryState, OutgoingMessage, StoredEntity, Timer},
+    types::entity::{DeliveryState, OutgoingMessage, StoredEntity, Subscription},
     value::Key,
 };
 use bytes::Bytes;
@@ -36,28 +36,32 @@ pub(super) fn consume(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         return Err(arity_error(args).into());
     };
     let page = TopicPage::read_from(page.clone().into()).ok_or(SYNTAX)?;
-    let stored = load(exec, key)?.timers.iter().find(|it| it.name == *topic).cloned();
-    let cursor = stored.as_ref().and_then(Cursor::of).filter(|it| it.pack() == *expected);
-    let Some((timer, cursor)) = stored.zip(cursor) else { return Ok(Frame::Array(Vec::new())) };
+    let entity = load(exec, key)?;
+    let stored = entity.subscription(topic).filter(|it| Cursor::of(it).pack() == *expected);
+    let Some(subscription) = stored.filter(|_| !entity.is_paused).cloned() else {
+        return Ok(Frame::Array(Vec::new()));
+    };
+    drop(entity);
+    let position = subscription.position;
     // Without a handler, every message would become a dead letter. The topic keeps them instead.
-    let has_handler = is_known(exec, key, &timer.message);
+    let has_handler = is_known(exec, key, &subscription.message);
     let mode = if has_handler { TryMode::of(options) } else { TryMode::Tentative };
-    let mut subscriber = Subscriber { key, timer, mode };
+    let mut subscriber = Subscriber { key, subscription, mode };
     let began = (exec.context().entities.waiter() != Waiter::Unlimited).then(Instant::now);
     let mut reports = Vec::new();
-    for event in TopicEvent::all(page, cursor.position) {
+    for event in TopicEvent::all(page, position) {
         let entity = load(exec, key)?;
         // The previous message may have ended or replaced the subscription.
-        if !entity.timers.contains(&subscriber.timer) || must_wait(exec, &entity) {
+        if !entity.subscriptions.contains(&subscriber.subscription) || must_wait(exec, &entity) {
             break;
         }
         if !reports.is_empty() && entity.changed_row_bytes() >= BYTES_MAX {
             break;
         }
+        let Subscription { message, delivery, .. } = &subscriber.subscription;
         let observed = || ObservedMessage {
             from: Some(topic.clone()),
-            body: event.body(topic),
-            ..ObservedMessage::timer(key, &subscriber.timer)
+            ..ObservedMessage::own(key, message, &event.body(topic), delivery.span)
         };
         if held_until(exec.wall(), observed).is_some() {
             break;
@@ -85,8 +89,8 @@ fn must_wait(exec: &Execution, entity: &StoredEntity) -> bool {
 
 struct Subscriber<'a> {
     key: &'a Bytes,
-    /// The subscription, as this command has read or written it last.
-    timer: Timer,
+    /// As this command has read or written it last.
+    subscription: Subscription,
     mode: TryMode,
 }
 
@@ -98,28 +102,32 @@ impl Subscriber<'_> {
         entity: &StoredEntity,
         event: &TopicEvent,
     ) -> Result<DeliveryReport, Stop> {
-        let topic = self.timer.name.clone();
-        let delivery = self.timer.delivery;
+        let topic = self.subscription.topic.clone();
+        let delivery = self.subscription.delivery;
         let outgoing = OutgoingMessage {
             to: self.key.clone(),
-            message: self.timer.message.clone(),
+            message: self.subscription.message.clone(),
             body: event.body(&topic),
             delivery,
             ..OutgoingMessage::default()
         };
         let mut letter = DeadLetter { from: topic.clone(), ..describe(exec, self.key, &outgoing) };
         // The position advances first, so that the handler can end or replace the subscription.
-        let advanced = Timer {
-            body: timer_body(event.position),
+        let advanced = Subscription {
+            position: event.position,
             delivery: DeliveryState { span: delivery.span.child(0), failures: 0, ..delivery },
-            ..self.timer.clone()
+            ..self.subscription.clone()
         };
-        let receiver = Ok(with_timer(entity, &advanced).into());
+        let receiver = Ok(with_subscription(entity, &advanced).into());
         let incoming = stored_message(&outgoing, None);
         let refusal = match try_message(exec, receiver, &incoming, self.mode)? {
             Ok((next, _)) => {
-                store(exec, self.key, next.unwrap_or_else(|| with_timer(entity, &advanced)))?;
-                self.timer = advanced;
+                store(
+                    exec,
+                    self.key,
+                    next.unwrap_or_else(|| with_subscription(entity, &advanced)),
+                )?;
+                self.subscription = advanced;
                 return Ok(DeliveryReport { outcome: DeliveryOutcome::Handled, letter });
             }
             Err(refusal) => refusal,
@@ -127,22 +135,23 @@ impl Subscriber<'_> {
         let place = format!("{} at position {}", Key::from(&topic[..]), event.position);
         letter.reason = format!("{} ({place})", shortened(&refusal.text));
         if backoff(delivery, &refusal).is_some() {
-            self.timer.delivery.failures += 1;
-            store(exec, self.key, with_timer(entity, &self.timer))?;
+            self.subscription.delivery.failures += 1;
+            store(exec, self.key, with_subscription(entity, &self.subscription))?;
             return Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter });
         }
-        store(exec, self.key, with_timer(entity, &advanced))?;
+        store(exec, self.key, with_subscription(entity, &advanced))?;
         // A retry goes through the outbox of the sender, and a topic has none.
         letter.from = letter.to.clone();
         give_up(exec, self.key, letter)
     }
 }
 
-/// Returns a copy in which `timer` replaces the one of its name.
-fn with_timer(entity: &StoredEntity, timer: &Timer) -> StoredEntity {
+/// Returns a copy in which `subscription` replaces the one to its topic.
+fn with_subscription(entity: &StoredEntity, subscription: &Subscription) -> StoredEntity {
     let mut entity = entity.clone();
-    if let Some(stored) = entity.timers.iter_mut().find(|it| it.name == timer.name) {
-        stored.clone_from(timer);
+    if let Some(stored) = entity.subscriptions.iter_mut().find(|it| it.topic == subscription.topic)
+    {
+        stored.clone_from(subscription);
     }
     entity
 }

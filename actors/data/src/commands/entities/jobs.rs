@@ -1,0 +1,244 @@
+//! The life of a job: its creation, its lease, its cancellation, its one answer and its end.
+
+use super::{
+    arity_error, dead_letters,
+    delivery::{TryMode, describe, is_decline, shortened, stored_message, try_message},
+    effects::{exceeded_limit, span_of_write},
+    handling::{Incoming, load, store},
+};
+use crate::{
+    commands::execution::{CommandResult, Execution, Stop},
+    common::{args::SYNTAX, error_code::ErrorCode, number::integer},
+    entity::{
+        DeadLetter, DeadLetterPayload, DeliveryKind, DeliveryOutcome, DeliveryReport, SpanId,
+        jobs::{self, JobEnd, JobRequest, LeasedJob, STORED_ANSWER, answer_body},
+    },
+    frame::Frame,
+    types::entity::{AnswerTo, DeliveryState, OutgoingMessage, StoredEntity, StoredJob},
+    value::{WallMillis, database::Database},
+};
+use bytes::Bytes;
+use std::rc::Rc;
+
+/// More than a stored message takes besides its key and its body.
+const MESSAGE_BYTES: usize = 256;
+
+fn load_job(exec: &mut Execution, key: &[u8]) -> Result<Option<StoredJob>, Stop> {
+    Ok(exec.read::<StoredEntity>(key)?.and_then(|stored| StoredJob::of(&stored)))
+}
+
+fn time(arg: &Bytes) -> Result<WallMillis, Stop> {
+    Ok(integer(arg).and_then(|at| WallMillis::try_from(at).ok()).ok_or(SYNTAX)?)
+}
+
+/// Stores a job that is due now. Workers look for jobs only in database 0.
+pub(super) fn create(
+    exec: &mut Execution,
+    key: &[u8],
+    input: Bytes,
+    answer_to: Option<AnswerTo>,
+    delivery: DeliveryState,
+) -> Result<(), Stop> {
+    exec.within(Database::ZERO, |exec| {
+        // A restore may have written the same job, and its entity may not be restored yet.
+        let is_paused = load_job(exec, key)?.is_some_and(|job| job.is_paused);
+        let job = StoredJob { input, answer_to, delivery, is_paused, ..StoredJob::default() };
+        store(exec, key, StoredJob { leased_until: exec.wall(), ..job }.into_stored())
+    })
+}
+
+/// Executes [`jobs::postpone`].
+pub(super) fn postpone(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, lease, next, error @ ..] = args else { return Err(arity_error(args).into()) };
+    let lease = time(lease)?;
+    let next = time(next)?;
+    let Some(mut job) = load_job(exec, key)? else { return Ok(Frame::Nil) };
+    if !job.is_leased_with(lease) {
+        if !job.is_due(exec.wall()) {
+            return Ok(Frame::Nil);
+        }
+        job.tries += 1;
+    }
+    job.leased_until = next;
+    if let Some(error) = error.first() {
+        job.last_error = error.clone();
+    }
+    let reply = LeasedJob::pack(&job);
+    store(exec, key, job.into_stored())?;
+    Ok(Frame::Bulk(reply))
+}
+
+/// Executes [`jobs::bury`].
+pub(super) fn bury(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, lease, reason] = args else { return Err(arity_error(args).into()) };
+    let lease = time(lease)?;
+    let (name, id) = jobs::names(key).ok_or(SYNTAX)?;
+    let Some(job) = load_job(exec, key)?.filter(|job| lease == 0 || job.is_leased_with(lease))
+    else {
+        return Ok(Frame::Int(0));
+    };
+    let DeliveryState { span, parent, .. } = job.delivery;
+    let mut letter = DeadLetter {
+        kind: DeliveryKind::Job,
+        from: key.slice_ref(jobs::sender(id).as_bytes()),
+        to: key.clone(),
+        message: key.slice_ref(name.as_bytes()),
+        payload: DeadLetterPayload::Retryable(job.input),
+        reason: shortened(&String::from_utf8_lossy(reason)),
+        tries: job.tries,
+        at: exec.wall(),
+        span: if span == SpanId::NONE { span_of_write(exec, key)? } else { span },
+        parent,
+        answer: Bytes::new(),
+        timer: Bytes::new(),
+        period: 0,
+    };
+    if let Some(AnswerTo { database, .. }) = job.answer_to {
+        exec.within(database, |exec| {
+            answer_exhausted(exec, &letter.from, key, &letter.reason, letter.tries)
+        })?;
+        letter.forbid_retry();
+    }
+    dead_letters::bury(exec, &letter)?;
+    exec.put(key, None)?;
+    Ok(DeliveryReport { outcome: DeliveryOutcome::Dead, letter }.into_frame())
+}
+
+/// Removes a job from the list of the entity at `key`, and returns the message that answers it.
+/// `None` if the job is not open.
+fn close(
+    entity: &mut StoredEntity,
+    key: &Bytes,
+    job: &[u8],
+    body: Bytes,
+) -> Option<OutgoingMessage> {
+    let open = entity.open_jobs.remove(entity.open_jobs.iter().position(|it| it.key == job)?);
+    Some(OutgoingMessage {
+        to: key.clone(),
+        message: open.answer,
+        body,
+        kind: DeliveryKind::Answer,
+        answer: STORED_ANSWER.into(),
+        not_before: 0,
+        delivery: open.delivery,
+    })
+}
+
+/// Delivers a message that the entity at `key` has taken from its outbox: a job, or its cancellation.
+pub(super) fn deliver(
+    exec: &mut Execution,
+    key: &Bytes,
+    sender: &mut StoredEntity,
+    request: JobRequest,
+    OutgoingMessage { to, body, answer, delivery, .. }: OutgoingMessage,
+) -> Result<(), Stop> {
+    let cancels = |later: &OutgoingMessage| {
+        later.to == to && JobRequest::of(later) == Some(JobRequest::Cancel)
+    };
+    let tries = match request {
+        JobRequest::Start { is_answered: false } => return create(exec, &to, body, None, delivery),
+        JobRequest::Start { is_answered: true } if sender.outbox.iter().any(cancels) => 0,
+        JobRequest::Start { is_answered: true } => {
+            let answer_to = AnswerTo { database: exec.database()?, message: answer };
+            return create(exec, &to, body, Some(answer_to), delivery);
+        }
+        JobRequest::Cancel => exec.within(Database::ZERO, |exec| {
+            let job = load_job(exec, &to)?;
+            exec.put(&to, None)?;
+            // An operator may have deleted the job after a try.
+            Ok(job.map_or(1, |job| job.tries))
+        })?,
+    };
+    let answer = close(sender, key, &to, answer_body(&to, JobEnd::Cancelled, b"", tries));
+    sender.outbox.extend(answer);
+    Ok(())
+}
+
+/// Stores the answer of a job that has had all its tries, in the entity at `key`.
+fn answer_exhausted(
+    exec: &mut Execution,
+    key: &Bytes,
+    job: &[u8],
+    reason: &str,
+    tries: u64,
+) -> Result<(), Stop> {
+    let Some(mut entity) = load_if_open(exec, key, job)? else { return Ok(()) };
+    let body = answer_body(job, JobEnd::Exhausted, reason.as_bytes(), tries);
+    let Some(answer) = close(&mut entity, key, job, body) else { return Ok(()) };
+    keep(exec, key, entity, answer, answer_body(job, JobEnd::Exhausted, b"", tries))
+}
+
+/// The key may hold another type by now, which is no error of the job.
+fn load_if_open(
+    exec: &mut Execution,
+    key: &[u8],
+    job: &[u8],
+) -> Result<Option<StoredEntity>, Stop> {
+    let entity = match load(exec, key) {
+        Err(Stop::Error(error)) if ErrorCode::WrongType.matches(&error) => {
+            return Ok(None);
+        }
+        entity => entity?,
+    };
+    Ok(entity.open_jobs.iter().any(|it| it.key == job).then(|| Rc::unwrap_or_clone(entity)))
+}
+
+/// Stores an answer in its entity's own outbox, with the `short` body if its own does not fit.
+fn keep(
+    exec: &mut Execution,
+    key: &[u8],
+    mut entity: StoredEntity,
+    answer: OutgoingMessage,
+    short: Bytes,
+) -> Result<(), Stop> {
+    entity.outbox.push_back(answer);
+    if exceeded_limit(&entity, exec.value_bytes_max()).is_some()
+        && let Some(answer) = entity.outbox.back_mut()
+    {
+        answer.body = short;
+    }
+    store(exec, key, entity)
+}
+
+/// Executes [`jobs::answer`].
+pub(super) fn answer(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key, job, body] = args else { return Err(arity_error(args).into()) };
+    let (_, _, _, tries): (&[u8], u64, &[u8], u64) =
+        postcard::from_bytes(body).map_err(|_| SYNTAX)?;
+    let Some(mut entity) = load_if_open(exec, key, job)? else { return Ok(Frame::Int(0)) };
+    let Some(answer) = close(&mut entity, key, job, body.clone()) else { return Ok(Frame::Int(0)) };
+    let mut letter = describe(exec, key, &answer);
+    // Like a client's message, the answer is suspect only if its request is repeated.
+    let incoming = Incoming { failures: None, ..stored_message(&answer, None) };
+    let entity = Rc::new(entity);
+    let result = try_message(exec, Ok(entity.clone()), &incoming, TryMode::Tentative);
+    let entity = Rc::unwrap_or_clone(entity);
+    match result {
+        Ok(Ok((next, _))) => {
+            store(exec, key, next.unwrap_or(entity))?;
+            return Ok(DeliveryReport { outcome: DeliveryOutcome::Handled, letter }.into_frame());
+        }
+        Ok(Err(refusal)) => letter.reason = shortened(&refusal.text),
+        Err(stop) if is_decline(&stop) => letter.reason = "it waits for another node".to_owned(),
+        Err(stop) => return Err(stop),
+    }
+    let is_stored = |it: &OutgoingMessage| it.answer == STORED_ANSWER;
+    let room = exec.value_bytes_max().saturating_sub(body.len() + 2 * key.len() + MESSAGE_BYTES);
+    if entity.outbox.iter().any(is_stored) && exceeded_limit(&entity, room).is_some() {
+        // The earlier answers will free the space, and the worker repeats this one.
+        return Err("BUSY - not applied: earlier answers wait in the entity".into());
+    }
+    let short = answer_body(job, JobEnd::ResultLost, b"its answer does not fit the entity", tries);
+    keep(exec, key, entity, answer, short)?;
+    Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter }.into_frame())
+}
+
+/// Executes [`jobs::finish`].
+pub(super) fn finish(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key] = args else { return Err(arity_error(args).into()) };
+    let is_finished = load_job(exec, key)?.is_some_and(|job| !job.is_paused);
+    if is_finished {
+        exec.put(key, None)?;
+    }
+    Ok(Frame::Int(is_finished.into()))
+}
