@@ -171,8 +171,8 @@ pub fn entity_due(stored: &[u8]) -> Option<WallMillis> {
     stored.first_chunk().copied().map(WallMillis::from_le_bytes).filter(|at| *at != NEVER)
 }
 
-/// The two bytes that follow the due time of an entity in the extended encoding. They are an invalid
-/// varint, so versions before data format 5 cannot misread the entity.
+/// The two bytes that follow the due time of an entity, from data format 5 on. They are an invalid
+/// varint, and so differ from the version that follows the due time in the first form.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct EntityMarker {
     /// From data format 9 on.
@@ -352,57 +352,6 @@ impl Datum {
                 (root.trees.len() == 1).then_some(&root.header)
             }
             _ => None,
-        }
-    }
-
-    /// Whether the contents or an intent hold an entity with tables.
-    #[doc(hidden)]
-    #[must_use]
-    #[inline]
-    pub fn has_tables(&self) -> bool {
-        match self {
-            Datum::Paged { .. } => self.is_entity(),
-            Datum::Locked(locked) => {
-                let writes = locked.intents.iter().filter_map(|intent| intent.write.as_ref());
-                writes.chain([&locked.datum]).any(Datum::has_tables)
-            }
-            Datum::Live { .. } | Datum::Packed { .. } | Datum::Tombstone { .. } => false,
-        }
-    }
-
-    /// Whether the contents or an intent hold an entity in the extended encoding.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn has_extended_entity(&self) -> bool {
-        self.has_entity_marker(|_| true)
-    }
-
-    /// Whether the contents or an intent hold an entity in the compact encoding.
-    #[doc(hidden)]
-    #[must_use]
-    #[inline]
-    pub fn has_compact_entity(&self) -> bool {
-        self.has_entity_marker(|marker| marker.is_compact)
-    }
-
-    /// Whether the contents or an intent hold an entity with idempotency tables.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn has_idempotency_tables(&self) -> bool {
-        self.has_entity_marker(|marker| marker.has_idempotency_tables)
-    }
-
-    fn has_entity_marker(&self, test: fn(EntityMarker) -> bool) -> bool {
-        match self {
-            Datum::Packed { .. } | Datum::Paged { .. } => {
-                let split = self.entity_header().and_then(|header| EntityMarker::split(header));
-                split.is_some_and(|(marker, _)| test(marker))
-            }
-            Datum::Locked(locked) => {
-                let writes = locked.intents.iter().filter_map(|intent| intent.write.as_ref());
-                writes.chain([&locked.datum]).any(|datum| datum.has_entity_marker(test))
-            }
-            Datum::Live { .. } | Datum::Tombstone { .. } => false,
         }
     }
 

@@ -288,7 +288,7 @@ fn an_entity_with_rows_keeps_its_outbox_timers_and_subscriptions() {
     let later = Do::After(50, say("timer").into());
     let sent = Do::Send("a".to_owned(), say("sent").into());
     keys.room("a", Do::All(vec![say("one"), Do::Subscribe, later, sent])).unwrap();
-    assert!(keys.datum("a").has_tables() && commands::next_delivery(keys.datum("a")).is_some());
+    assert!(matches!(keys.datum("a"), Datum::Paged { .. }) && commands::next_delivery(keys.datum("a")).is_some());
     keys.run_until(100);
     keys.publish_news();
     keys.consume_news("a").unwrap();
@@ -329,7 +329,7 @@ fn rows_and_idempotency_keys_share_a_tree_and_not_their_fate() {
     say_all(&mut keys, 0..100);
     assert_eq!(keys.lines("a"), lines);
     keys.run_until(2 * HOUR);
-    assert!(keys.lines("a") == lines && !keys.datum("a").has_idempotency_tables());
+    assert!(keys.lines("a") == lines && keys.datum("a").due_at().is_none());
 }
 
 #[test]
