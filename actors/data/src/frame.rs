@@ -81,7 +81,6 @@ const KEYED: &[u8] = b"^\r\n";
 
 impl Frame {
     /// Whether a command has found a key of another type.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_wrong_type(&self) -> bool {
         matches!(self, Frame::Error(text) if ErrorCode::WrongType.matches(text))
@@ -429,7 +428,6 @@ fn many(frames: &[Frame], kind: u8, encoding: Encoding, out: &mut Vec<u8>) {
 }
 
 /// Fuzz target: arbitrary packed bytes must encode to a complete reply in both protocols.
-#[doc(hidden)]
 pub fn fuzz(bytes: &[u8]) {
     for protocol in [Protocol::Resp2, Protocol::Resp3] {
         let mut out = Vec::new();

@@ -449,6 +449,7 @@ names! {
 }
 
 /// A front end's handle to a node. The actors are recipients, so that a test can replace them.
+/// Only `execute` is part of the public interface.
 #[derive(Clone)]
 pub struct NodeHandle {
     /// Executes single-key commands, with one router per shard.

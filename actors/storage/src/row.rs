@@ -330,7 +330,6 @@ fn open<'a>(row_key: &[u8], value: &'a [u8]) -> Result<(Key, &'a [u8]), Damage> 
 
 /// Fuzz target. Decodes arbitrary bytes, as given and with a valid checksum. A decoded record must
 /// match its listing and survive a round trip.
-#[doc(hidden)]
 pub fn fuzz(row_key: &[u8], value: &[u8]) {
     for value in [value.to_vec(), seal(row_key, value.to_vec())] {
         let listed = decode_listed(row_key, &value);
@@ -346,7 +345,6 @@ pub fn fuzz(row_key: &[u8], value: &[u8]) {
 }
 
 /// Returns the key and the value of a valid row, as a seed for fuzzing.
-#[doc(hidden)]
 #[must_use]
 pub fn fuzz_seed() -> (Vec<u8>, Vec<u8>) {
     let datum = Datum::Live { value: Value::from("hello"), expires_at: Some(1_700_000_000_000) };

@@ -274,15 +274,11 @@ pub struct Metrics {
     /// The names of the jobs for which this node has functions.
     pub job_names: parking_lot::Mutex<Vec<String>>,
     /// The tries of those jobs, by name.
-    #[doc(hidden)]
     pub job_tries:
         parking_lot::Mutex<std::collections::BTreeMap<String, super::job_tries::JobTries>>,
     /// The subscribers in this replica that are behind their topics.
-    #[doc(hidden)]
     pub subscriber_lags: parking_lot::Mutex<Vec<SubscriberLag>>,
-    #[doc(hidden)]
     pub awaited_messages: super::awaited::AwaitedMessages,
-    #[doc(hidden)]
     pub memory: super::memory::MemoryMeters,
     /// The largest key groups that this node stores.
     pub largest_groups: parking_lot::Mutex<Vec<GroupSize>>,
@@ -306,7 +302,6 @@ pub struct Metrics {
     pub moved_bytes: Counter,
     pub passes: Counter,
     /// 1 while the node has compared each range with a quorum since its last absence.
-    #[doc(hidden)]
     pub caught_up_with_quorum: Gauge,
     pub listed_rows: Counter,
     /// Seconds by which the sweep is behind.

@@ -165,7 +165,6 @@ thread_local!(pub(crate) static STEPS_ON_THREAD: std::cell::Cell<u64> = const { 
 
 /// A counter of the steps of the scripts that have completed on this thread. The difference of two
 /// readings is the cost of the commands between them, and unlike a time is the same in every run.
-#[doc(hidden)]
 #[must_use]
 pub fn steps_on_thread() -> u64 {
     STEPS_ON_THREAD.get()
@@ -174,7 +173,6 @@ pub fn steps_on_thread() -> u64 {
 thread_local!(static SCRIPTS_ON_THREAD: std::cell::Cell<u64> = const { std::cell::Cell::new(0) });
 
 /// Like [`steps_on_thread`], for the number of scripts.
-#[doc(hidden)]
 #[must_use]
 pub fn scripts_on_thread() -> u64 {
     SCRIPTS_ON_THREAD.get()

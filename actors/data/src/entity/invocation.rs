@@ -19,7 +19,6 @@ pub struct Invocation {
 
 impl Invocation {
     /// The messages of a command that get spans: its [`invocations`], or its publication to a topic.
-    #[doc(hidden)]
     #[must_use]
     pub fn traced(command: &Command) -> Vec<Invocation> {
         let Command::Call(call) = command else { return Vec::new() };

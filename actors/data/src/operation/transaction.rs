@@ -41,26 +41,20 @@ pub enum TxnStep {
     /// all keys have finished that attempt.
     Forget(TxnId),
     /// Reads the contents with their transaction state, and waits for no intent.
-    #[doc(hidden)]
     Inspect,
     /// Stores pages of a draft, if the key still has the reservation. A draft is a change that is
     /// too large for one record.
-    #[doc(hidden)]
     Piece { reservation: TxnId, pages: NewPages },
     /// Like `Vote`, for a write that links to the pages of a draft. The vote is no if the attempt
     /// has lost its reservation, because those pages may then have been removed.
-    #[doc(hidden)]
     VoteOnDraft { intent: Intent, seen: u64 },
     /// Finishes a committed attempt without leaving a commit marker. The primary key must already
     /// have its marker.
-    #[doc(hidden)]
     Apply(TxnId),
     /// Reads like `EXISTS`, or like `GET` if `value` is set, and adds the key's fingerprint.
-    #[doc(hidden)]
     Peek { value: bool },
     /// Like `Vote`, at any version. If the intent deletes a key that does not exist, the key does
     /// not vote, and replies as to `Peek`.
-    #[doc(hidden)]
     BlindVote(Intent),
 }
 
@@ -140,10 +134,8 @@ pub enum TxnReply {
     /// No effect: the node does not know the entity type or message.
     Unsupported,
     /// The reply to `TxnStep::Inspect`. `stamp` is that of the last record that `datum` includes.
-    #[doc(hidden)]
     Inspected { datum: Option<Datum>, stamp: PageStamp },
     /// The reply to `TxnStep::Peek`.
-    #[doc(hidden)]
     Peeked(KeySummary),
 }
 
@@ -153,12 +145,10 @@ impl TxnReply {
     ///
     /// A new variant would break the programs that match this enum. `No` is free for this purpose,
     /// because otherwise only a [`TxnStep`] gets it.
-    #[doc(hidden)]
     pub const STANDALONE_AFTER_RETRY: TxnReply = TxnReply::No;
 }
 
 /// What `TxnStep::Peek` reports of a key.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct KeySummary {
     /// The key's [`fingerprint`](crate::value::intent::fingerprint).

@@ -390,7 +390,6 @@ fn write_with(
 }
 
 /// Fuzz target: any payload that decodes must survive a round trip.
-#[doc(hidden)]
 pub fn fuzz(bytes: &[u8]) {
     let mut dumped = bytes.to_vec();
     dumped.extend(VERSION.to_le_bytes());

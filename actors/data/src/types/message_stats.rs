@@ -66,7 +66,6 @@ impl MessageStats {
     }
 
     /// Notes for how long a message has taken a node's thread, with its dry run.
-    #[doc(hidden)]
     pub fn note_inline_time(&self, took: Duration) {
         let took = u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1);
         let before = self.inline_micros.load(Relaxed);
@@ -74,7 +73,6 @@ impl MessageStats {
         self.inline_micros.store(mean, Relaxed);
     }
 
-    #[doc(hidden)]
     #[must_use]
     pub fn inline_time(&self) -> Option<Duration> {
         Some(self.inline_micros.load(Relaxed)).filter(|it| *it > 0).map(Duration::from_micros)

@@ -382,7 +382,6 @@ macro_rules! collections {
 collections!(List, Set, SortedSet, Hash, Stream, Entity);
 
 /// Fuzz target: any bytes that decode as a collection must survive a round trip.
-#[doc(hidden)]
 pub fn fuzz(bytes: &[u8]) {
     fn check<T: Collection>(bytes: &[u8]) {
         let Some(read) = T::read(Unpacker::new(&Value::from(bytes))) else { return };

@@ -109,7 +109,6 @@ pub fn is_reserved(stored: &[u8]) -> bool {
 }
 
 /// Whether a client's command can name a storage key.
-#[doc(hidden)]
 #[inline]
 pub fn is_client_key(stored: &[u8]) -> bool {
     !matches!(split_prefix(stored), Some((Database::ZERO, name)) if !needs_escape(name))

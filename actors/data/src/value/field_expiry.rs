@@ -83,13 +83,11 @@ pub enum Expiration {
     LastFields,
 }
 
-#[doc(hidden)]
 pub type Expirations = Vec<(super::Key, Expiration)>;
 
 impl Expiration {
     /// Compares a key's committed contents before and after a command that has read the time `wall`.
     /// The command may also have written a new value.
-    #[doc(hidden)]
     #[must_use]
     pub fn at(wall: WallMillis, old: &Datum, new: &Datum) -> Option<Expiration> {
         // The step of a run has the clock reading of its router.

@@ -93,7 +93,6 @@ impl GroupHeader {
 
 impl Datum {
     /// The root of the committed contents, if they are a key group.
-    #[doc(hidden)]
     #[must_use]
     #[inline]
     pub fn group_root(&self) -> Option<&PagedRoot> {
@@ -104,7 +103,6 @@ impl Datum {
     }
 
     /// The number of a group's members, and of those with an expiry.
-    #[doc(hidden)]
     #[must_use]
     #[inline]
     pub fn member_counts(&self) -> Option<(u64, u64)> {
@@ -115,7 +113,6 @@ impl Datum {
     /// The part of a disk's reserve that a write must leave free while it drains these contents.
     /// A group may use more, because its record also grows by a member's expiry, and by the missed
     /// writes to other members. The rest is for deletions, even if a router lets the group grow.
-    #[doc(hidden)]
     pub fn draining_reserve(&self, reserve: u64) -> u64 {
         reserve / if self.group_root().is_some() { 4 } else { 2 }
     }

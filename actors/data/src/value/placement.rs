@@ -31,7 +31,6 @@ thread_local! {
 
 /// Keeps this thread at the default placement until it is dropped. A simulated cluster would
 /// otherwise lose its keys when a real node in the same process activates another placement.
-#[doc(hidden)]
 pub struct DefaultPlacement(PhantomData<*const ()>);
 
 impl DefaultPlacement {

@@ -108,7 +108,6 @@ pub mod paged_kind {
 
 impl Datum {
     /// Whether the committed contents are a paged string.
-    #[doc(hidden)]
     #[must_use]
     #[inline]
     pub fn is_paged_string(&self) -> bool {
@@ -116,7 +115,6 @@ impl Datum {
     }
 
     /// Like [`Datum::stored_bytes`], but counts the zeros that a paged string does not store.
-    #[doc(hidden)]
     #[must_use]
     pub fn logical_bytes(&self) -> usize {
         let string = self.root().filter(|_| self.is_paged_string());
@@ -140,7 +138,6 @@ impl Datum {
     }
 
     /// The root of the committed contents, if they are paged.
-    #[doc(hidden)]
     #[must_use]
     pub fn root(&self) -> Option<&PagedRoot> {
         match self.committed() {
@@ -150,7 +147,6 @@ impl Datum {
     }
 
     /// The roots of the committed contents and of all intents.
-    #[doc(hidden)]
     #[must_use]
     pub fn roots(&self) -> Vec<&PagedRoot> {
         match self {
@@ -164,7 +160,6 @@ impl Datum {
     }
 
     /// Whether the key has a root, or a reservation, which may have a draft.
-    #[doc(hidden)]
     #[must_use]
     pub fn may_have_pages(&self) -> bool {
         !self.roots().is_empty() || self.reservation().is_some()
@@ -172,7 +167,6 @@ impl Datum {
 
     /// Turns the unsealed nodes below all [roots](Datum::roots) into pages, and returns them,
     /// children first. A key must never be sealed twice with one stamp.
-    #[doc(hidden)]
     #[must_use]
     pub fn seal(&mut self, stamp: PageStamp) -> NewPages {
         let mut pages = Vec::new();

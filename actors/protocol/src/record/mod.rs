@@ -2,13 +2,11 @@
 
 pub mod ballot;
 pub mod dedup;
-#[doc(hidden)]
 mod new_pages;
 
 use crate::record::{ballot::Stamp, dedup::DedupTable};
 use std::{fmt, sync::Arc};
 
-#[doc(hidden)]
 pub use new_pages::{RecordPages, WITH_PAGES};
 pub use simpledynamo_data::value::{CollectionType, Datum, Key, Value};
 
@@ -22,7 +20,6 @@ pub struct Record {
     /// The results of recent operations that this state contains.
     pub dedup: DedupTable,
     /// Set if the key has pages, or may still have some at a replica.
-    #[doc(hidden)]
     pub pages: Option<Arc<RecordPages>>,
 }
 

@@ -35,7 +35,6 @@ impl From<Stamp> for PageStamp {
     }
 }
 
-#[doc(hidden)]
 impl Record {
     #[must_use]
     pub fn new_pages(&self) -> &[(PageName, Value)] {

@@ -50,7 +50,6 @@ impl KeyGroup {
 
 impl Datum {
     /// Visits the client keys in a register's contents: the members of a group, or else that key.
-    #[doc(hidden)]
     pub fn each_client_key(
         &self,
         register: &Key,
@@ -81,7 +80,6 @@ impl Datum {
 
     /// An upper bound for the logical size of the paged client keys. A group has no bound, because
     /// its size omits the zeros of its sparse strings.
-    #[doc(hidden)]
     #[must_use]
     pub fn paged_bytes_max(&self) -> usize {
         let bytes = self.root().map_or(0, |_| self.logical_bytes());
