@@ -11,9 +11,6 @@ data:
   cluster.toml: |
     placement = "slots"
     groups = ["bull:*:", "{bull}:*:"]
-    patient_libraries = ["redis-py", "valkey-py"]
-    patient_keys = ["rq:*", "celery", "celery??[0-9]", "celery-task*-meta-*", "_kombu.binding*", "celeryev.*", "*.celery.pidbox*", "unacked*"]
-    hello_as_redis = true
 
     # Encryption, with the files of the Secret `dynamo-tls`.
     # [tls]

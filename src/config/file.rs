@@ -35,8 +35,7 @@ pub(super) struct ClusterFile {
     pub(super) patient_libraries: Setting<Vec<String>>,
     #[serde(default, deserialize_with = "texts")]
     pub(super) patient_keys: Setting<Vec<String>>,
-    #[serde(default)]
-    pub(super) hello_as_redis: bool,
+    pub(super) hello_as_redis: Setting<bool>,
     pub(super) request_timeout: Setting<TimeText>,
     pub(super) hedge_after: Setting<TimeText>,
     pub(super) deadline: Setting<TimeText>,

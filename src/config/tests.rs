@@ -41,6 +41,13 @@ fn address(port: u16) -> Address {
     Address::read(&format!("127.0.0.1:{port}")).unwrap()
 }
 
+/// Users copy this list from the reference to extend it.
+fn documented_patient_keys() -> Vec<String> {
+    let reference = include_str!("../../docs/configuration.md");
+    let (_, row) = reference.split_once("| `patient_keys` | `").unwrap();
+    serde_json::from_str(row.split_once('`').unwrap().0).unwrap()
+}
+
 #[test]
 fn shipped_file_is_the_defaults() {
     let shipped = parse(SHIPPED).unwrap();
@@ -80,18 +87,7 @@ fn shipped_file_is_the_defaults() {
         hedge_after: Duration::from_millis(10),
         deadline: Duration::from_secs(2),
         patient_libraries: vec!["redis-py".to_owned(), "valkey-py".to_owned()],
-        patient_keys: [
-            "rq:*",
-            "celery",
-            "celery??[0-9]",
-            "celery-task*-meta-*",
-            "_kombu.binding*",
-            "celeryev.*",
-            "*.celery.pidbox*",
-            "unacked*",
-        ]
-        .map(str::to_owned)
-        .into(),
+        patient_keys: documented_patient_keys(),
         hello_as_redis: true,
         tombstone_grace: Duration::from_secs(3600),
         stop_timeout: Duration::from_secs(20),
@@ -108,12 +104,22 @@ fn shipped_file_is_the_defaults() {
         tls: None,
     };
     assert_eq!(shipped, expected);
-    // A file with only the nodes gives the same result, but keeps the replies of older releases.
     let nodes_only = &SHIPPED[SHIPPED.find("\n[[node]]").unwrap()..];
-    let patient_keys = vec!["*".to_owned()];
-    let older =
-        Cluster { patient_libraries: Vec::new(), patient_keys, hello_as_redis: false, ..expected };
-    assert_eq!(parse(nodes_only).unwrap(), older);
+    assert_eq!(parse(nodes_only).unwrap(), expected);
+}
+
+/// `init` of release 0.6.0 wrote only the libraries. With all keys patient, a repeated `SADD` would
+/// report a new member as known.
+#[test]
+fn each_setting_of_patience_has_its_own_default() {
+    let with = |line: &str| parse(&three_nodes(line)).unwrap();
+    let shipped = parse(SHIPPED).unwrap();
+    let libraries = with("patient_libraries = [\"redis-py\"]");
+    assert_eq!(libraries.patient_keys, shipped.patient_keys);
+    assert!(!libraries.patient_keys.contains(&"*".to_owned()));
+    assert_eq!(with("patient_keys = [\"a\"]").patient_libraries, shipped.patient_libraries);
+    let off = with("patient_libraries = []\nhello_as_redis = false");
+    assert!(off.patient_libraries.is_empty() && !off.hello_as_redis);
 }
 
 #[test]

@@ -48,6 +48,20 @@ const FLOW_MEMORY: (usize, usize) = (64 << 10, 1 << 30);
 const FLOW_FILES: (usize, usize) = (1 << 20, 1 << 40);
 /// Length limit of `secret` and `password`, which are hashed or compared on every connection.
 const SECRET_CHARS_MAX: usize = 1024;
+/// The default of `patient_libraries`: the clients of Celery and RQ.
+const PATIENT_LIBRARIES: [&str; 2] = ["redis-py", "valkey-py"];
+/// The default of `patient_keys`: the keys of RQ, and of Celery with its default queue. On other
+/// keys, a repeated command could return a count that the application relies on.
+const PATIENT_KEYS: [&str; 8] = [
+    "rq:*",
+    "celery",
+    "celery??[0-9]",
+    "celery-task*-meta-*",
+    "_kombu.binding*",
+    "celeryev.*",
+    "*.celery.pidbox*",
+    "unacked*",
+];
 /// The maximum number of secrets, and of passwords. Each is tried on every new connection.
 const SECRETS_MAX: usize = 8;
 /// Length limit of `name`, which some clients write as the host of a URL.
@@ -140,8 +154,8 @@ pub(super) fn cluster(
         hedge_after: times.hedge,
         deadline: times.deadline,
         patient_libraries: patient_libraries(&raw.patient_libraries)?,
-        patient_keys: or(&raw.patient_keys, vec!["*".to_owned()]),
-        hello_as_redis: raw.hello_as_redis,
+        patient_keys: or(&raw.patient_keys, PATIENT_KEYS.map(String::from).into()),
+        hello_as_redis: or(&raw.hello_as_redis, true),
         tombstone_grace: times.grace,
         stop_timeout: stop_timeout(&raw.stop_timeout)?,
         durability: durability(&raw.durability)?,
@@ -173,7 +187,7 @@ fn name(raw: &Setting<String>) -> Checked<String> {
 }
 
 fn patient_libraries(raw: &Setting<Vec<String>>) -> Checked<Vec<String>> {
-    let names = or(raw, Vec::new());
+    let names = or(raw, PATIENT_LIBRARIES.map(String::from).into());
     let is_allowed = |it: char| it.is_ascii_graphic() && !",*".contains(it);
     match names.iter().find(|name| name.is_empty() || !name.chars().all(is_allowed)) {
         None => Ok(names),

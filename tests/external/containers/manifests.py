@@ -151,7 +151,7 @@ def disruptions(it):
 
 
 def mistake_in_the_file(it):
-    apply(edited(MANIFESTS, "hello_as_redis = true", "hello_as_redis = yes"))
+    apply(edited(MANIFESTS, 'placement = "slots"', "placement = slots"))
     sh(documented("kubectl rollout restart"))
     it.crashes("dynamo-2", "/etc/dynamo/cluster.toml:")
     it.check("a mistake in the file stops one pod", count=2)
