@@ -3,28 +3,21 @@
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
 
-use simpledynamo::Ring;
+use simpledynamo::{Ring, processes::launcher::NodePorts};
 use std::{
-    fmt::Write as _,
     fs,
     io::{BufRead, BufReader, Write},
-    net::{TcpListener, TcpStream},
+    net::TcpStream,
     thread,
     time::{Duration, Instant},
 };
 
 const IDS: [u32; 5] = [5554, 5556, 5558, 5560, 5562];
 
-/// Returns the `[[node]]` tables of a cluster on free ports, and the first client address.
-fn nodes() -> (String, String) {
-    let listeners = [(); 15].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-    let at = listeners.map(|listener| listener.local_addr().unwrap());
-    let mut text = String::new();
-    for (id, [client, peer, http]) in IDS.iter().zip(at.as_chunks().0) {
-        let addresses = format!("client = \"{client}\"\npeer = \"{peer}\"\nhttp = \"{http}\"");
-        writeln!(text, "[[node]]\nid = {id}\n{addresses}").unwrap();
-    }
-    (text, at[0].to_string())
+/// Returns the `[[node]]` tables of a cluster, and their ports.
+fn nodes() -> (String, [NodePorts; 5]) {
+    let ports = IDS.map(|_| NodePorts::reserve().unwrap());
+    (IDS.iter().zip(&ports).map(|(id, ports)| ports.table(*id)).collect(), ports)
 }
 
 #[test]
@@ -43,10 +36,10 @@ fn a_configuration_with_tls_is_refused() {
 fn scripts_are_refused_and_other_commands_work() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("cluster.toml");
-    let (text, address) = nodes();
+    let (text, ports) = nodes();
     fs::write(&file, text).unwrap();
     let _nodes = IDS.map(|id| Ring::open(&file).unwrap().data_dir(dir.path()).join(id).unwrap());
-    let mut client = BufReader::new(TcpStream::connect(address).unwrap());
+    let mut client = BufReader::new(TcpStream::connect(ports[0].client.address).unwrap());
     let mut call = |command: &str| {
         write!(client.get_mut(), "{command}\r\n").unwrap();
         let mut reply = String::new();

@@ -8,15 +8,18 @@
 //! Callgrind lacks the SHA instructions, so hashing is overweighted. Kernel work is not counted.
 //! Everything runs about fifty times slower, so more batches hold only one write.
 
-use crate::suite::servers::{IDS, free_ports, local};
+use crate::{
+    launcher::{NodePorts, Process},
+    suite::servers::IDS,
+};
 use clap::{Args, ValueEnum};
+use nix::sys::signal::Signal;
 use std::{
-    fmt::Write as _,
-    fs::{self, File},
+    fs,
     io::{self, BufRead, BufReader, Write},
     net::{SocketAddr, TcpStream},
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     sync::atomic::{AtomicU32, Ordering},
     thread,
     time::{Duration, Instant},
@@ -123,16 +126,13 @@ impl Instructions {
 struct Cluster {
     dir: PathBuf,
     clients: Vec<SocketAddr>,
-    nodes: Vec<Child>,
+    nodes: Vec<Process>,
+    _ports: Vec<NodePorts>,
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        for node in &mut self.nodes {
-            // Fails if the process has already exited.
-            let _ = node.kill();
-            let _ = node.wait();
-        }
+        self.nodes.clear();
         let _ = fs::remove_dir_all(&self.dir);
     }
 }
@@ -172,39 +172,29 @@ impl Cluster {
     fn start(program: &Path) -> io::Result<Cluster> {
         let dir = std::env::temp_dir().join(format!("dynamo-instructions-{}", std::process::id()));
         fs::create_dir_all(&dir)?;
-        let ports = free_ports(3 * IDS.len())?;
+        let ports = IDS.iter().map(|_| NodePorts::reserve()).collect::<io::Result<Vec<_>>>()?;
         // Long timeouts, so that no slow node is suspected, and no request is recorded as slow.
         let mut text = String::from(
             "durability = \"os\"\nrequest_timeout = \"30s\"\nhedge_after = \"60s\"\ndeadline = \"60s\"\n\
              [logging]\nflow_slow = \"60s\"\n",
         );
-        for (id, ports) in IDS.iter().zip(ports.chunks(3)) {
-            let [client, peer, http] = [0, 1, 2].map(|at| local(ports[at]));
-            let _ = writeln!(
-                text,
-                "[[node]]\nid = {id}\nclient = \"{client}\"\npeer = \"{peer}\"\nhttp = \"{http}\""
-            );
-        }
+        text.extend(IDS.iter().zip(&ports).map(|(id, ports)| ports.table(*id)));
         fs::write(dir.join("cluster.toml"), text)?;
-        let clients = ports.chunks(3).map(|ports| local(ports[0])).collect();
-        let mut cluster = Cluster { dir, clients, nodes: Vec::new() };
+        let clients = ports.iter().map(|ports| ports.client.address).collect();
+        let mut cluster = Cluster { dir, clients, nodes: Vec::new(), _ports: ports };
         for id in IDS {
-            let log = File::create(cluster.log(id))?;
             let mut command = Command::new("valgrind");
             command.args(["--tool=callgrind", "--instr-atstart=no"]);
             command.arg(format!("--callgrind-out-file={id}.profile"));
             command.arg(fs::canonicalize(program)?).arg("node").arg(id.to_string());
             command.current_dir(&cluster.dir).stdin(Stdio::null());
-            command.stdout(log.try_clone()?).stderr(log);
-            let node = command.spawn();
-            cluster
-                .nodes
-                .push(node.map_err(|error| io::Error::other(format!("valgrind: {error}")))?);
+            let node = Process::spawn_with_log(&mut command, &cluster.log(id))?;
+            cluster.nodes.push(node);
         }
         let until = Instant::now() + TIMEOUT;
         for (at, id) in IDS.iter().enumerate() {
             while !cluster.request(at, "SET ready 1").is_ok_and(|reply| reply == ["+OK"]) {
-                if Instant::now() > until || cluster.nodes[at].try_wait()?.is_some() {
+                if Instant::now() > until || !cluster.nodes[at].is_running() {
                     let log = fs::read_to_string(cluster.log(*id))?;
                     return Err(io::Error::other(format!("node {id} does not serve:\n{log}")));
                 }
@@ -265,7 +255,7 @@ impl Cluster {
     fn count(&self, switch: &str) -> io::Result<()> {
         for node in &self.nodes {
             let mut command = Command::new("callgrind_control");
-            command.args(["-i", switch, &node.id().to_string()]).stdout(Stdio::null());
+            command.args(["-i", switch, &node.0.id().to_string()]).stdout(Stdio::null());
             if !command.stderr(Stdio::null()).status()?.success() {
                 return Err(io::Error::other("callgrind_control failed"));
             }
@@ -275,12 +265,11 @@ impl Cluster {
 
     /// Stops all nodes, and returns their instruction counts.
     fn end(&mut self) -> io::Result<Vec<f64>> {
-        for node in &self.nodes {
-            let pid = rustix::process::Pid::from_child(node);
-            rustix::process::kill_process(pid, rustix::process::Signal::TERM)?;
+        for node in &mut self.nodes {
+            node.signal(Signal::SIGTERM)?;
         }
         for node in &mut self.nodes {
-            node.wait()?;
+            node.0.wait()?;
         }
         let counted = |id: &u32| {
             let log = fs::read_to_string(self.log(*id))?;

@@ -31,6 +31,9 @@ mod fill;
 mod grpc;
 mod host;
 mod instructions;
+#[path = "../../src/processes/launcher.rs"]
+#[allow(dead_code, reason = "the tests use the other parts")]
+mod launcher;
 mod meter;
 mod page_cache;
 mod plan;

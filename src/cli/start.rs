@@ -116,7 +116,7 @@ pub(super) async fn start(
                     "node {id} is running but is not ready yet{why}. Waiting up to {} s. The end \
                      of its log:{}",
                     limit.as_secs(),
-                    launched.tail()
+                    launched.log.tail()
                 ));
             }
             done = &mut wait => {
@@ -129,7 +129,7 @@ pub(super) async fn start(
                 return Err(Failure::new(format!(
                     "node {id} is running but is not ready after {} s{why}. The end of its log:{}",
                     limit.as_secs(),
-                    launched.tail()
+                    launched.log.tail()
                 )));
             }
             _ = ended.recv() => {

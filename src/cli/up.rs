@@ -261,7 +261,7 @@ impl Supervisor<'_> {
     fn late(&self, waiting: &BTreeSet<NodeId>) -> Failure {
         let mut message = format!("not all nodes answer after {} s", START_TIMEOUT.as_secs());
         for launched in self.launched.iter().filter(|one| waiting.contains(&one.node.id)) {
-            message.push_str(&format!("\nnode {}:{}", launched.node.id, launched.tail()));
+            message.push_str(&format!("\nnode {}:{}", launched.node.id, launched.log.tail()));
         }
         Failure::new(message)
     }

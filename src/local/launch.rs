@@ -45,9 +45,14 @@ pub(crate) const PROBE_KEY: &[u8] = b"dynamo:ready";
 pub(crate) struct NodeProcess {
     pub(crate) node: Node,
     pub(crate) child: Child,
-    log: PathBuf,
-    /// The log offset at which this process's output starts.
-    log_start: u64,
+    pub(crate) log: ProcessLog,
+}
+
+/// The part of a node's log that one process has written.
+pub(crate) struct ProcessLog {
+    path: PathBuf,
+    /// The offset at which the process's output starts.
+    start: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -102,17 +107,17 @@ pub(crate) fn launch_program(
     let child = command
         .spawn()
         .map_err(|error| Failure::new(format!("cannot start node {}: {error}", node.id)))?;
-    Ok(NodeProcess { node: *node, child, log: path, log_start })
+    Ok(NodeProcess { node: *node, child, log: ProcessLog { path, start: log_start } })
 }
 
-impl NodeProcess {
-    /// Returns the last lines of the node process's log, indented.
+impl ProcessLog {
+    /// Returns the last lines, indented.
     pub(crate) fn tail(&self) -> String {
         let read = || -> io::Result<Vec<u8>> {
-            let mut log = File::open(&self.log)?;
+            let mut log = File::open(&self.path)?;
             let end = log.metadata()?.len();
             // A shorter file means that the log was rotated.
-            let start = if end < self.log_start { 0 } else { self.log_start };
+            let start = if end < self.start { 0 } else { self.start };
             log.seek(SeekFrom::Start(start.max(end.saturating_sub(TAIL_BYTES))))?;
             let mut bytes = Vec::new();
             log.take(TAIL_BYTES).read_to_end(&mut bytes)?;
@@ -124,11 +129,13 @@ impl NodeProcess {
         let from = lines.len().saturating_sub(TAIL_LINES);
         lines.iter().skip(from).map(|line| format!("\n  {line}")).collect()
     }
+}
 
+impl NodeProcess {
     /// Builds the error for a node that exited before it answered, with the end of its log.
     pub(crate) fn died(&self, status: ExitStatus) -> Failure {
         let Node { id, .. } = self.node;
-        let (log, tail) = (self.log.display(), self.tail());
+        let (log, tail) = (self.log.path.display(), self.log.tail());
         let last = if tail.is_empty() { "it left no log" } else { "the end of its log" };
         Failure::new(format!(
             "node {id} did not start: it {}; {last} ({log}):{tail}",

@@ -1,37 +1,33 @@
 //! Node processes of a test cluster, in a temporary directory, connected through proxies.
 //!
-//! Each node has its own configuration, in which the peer addresses are those of its proxies. The
-//! kernel picks the ports. They stay bound without listening, so no outgoing connection can take
-//! the port of a stopped node, and the node binds it too (`SO_REUSEADDR`).
+//! Each node has its own configuration, in which the peer addresses are those of its proxies.
 //!
 //! The nodes are child processes. If this process or the launching thread ends, the kernel
 //! terminates them (`--owner`); a paused node exits when it resumes.
 
 use super::{
     STALLED_WAITS_MAX, foreign_load,
+    launcher::{NodePorts, Process},
     proxy::{Flow, Proxies},
     stalls::StallDetector,
 };
 use crate::{
-    config::{Cluster, Environment},
+    config::{Cluster, Environment, Node},
     http::{self, StatusPage},
     local::{
         ClusterPaths,
         failure::Failure,
-        launch::{NodeProcess, ProcessLifetime, describe_exit, launch_program, wait_until_serving},
+        launch::{
+            NodeProcess, ProcessLifetime, ProcessLog, describe_exit, launch_program,
+            wait_until_serving,
+        },
     },
 };
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
-};
-use socket2::{Domain, Socket, Type};
+use nix::sys::signal::Signal;
 use std::{
-    fmt::Write as _,
     fs, io,
-    net::{Ipv4Addr, SocketAddr},
     ops::Range,
-    path::PathBuf,
+    path::{Path, PathBuf},
     rc::Rc,
     sync::atomic::{AtomicU32, Ordering},
     time::Duration,
@@ -58,19 +54,40 @@ pub(crate) struct FleetConfig {
     pub(crate) seed: u64,
 }
 
+/// A node of a test cluster. Dropping it kills its process.
+pub(crate) struct TestNode {
+    pub(crate) node: Node,
+    pub(crate) process: Process,
+    log: ProcessLog,
+}
+
+impl TestNode {
+    pub(crate) fn launch(
+        program: &Path,
+        paths: &ClusterPaths,
+        node: &Node,
+        options: &[String],
+    ) -> Result<TestNode, Failure> {
+        let NodeProcess { node, child, log } =
+            launch_program(program, paths, node, ProcessLifetime::Owned, options, None)?;
+        foreign_load::add_node(child.id());
+        Ok(TestNode { node, process: Process(child), log })
+    }
+}
+
 /// The processes and their links. A node's index is its position in the list of ids.
 pub(crate) struct Fleet {
     /// The configuration for clients, without proxies.
     pub(crate) cluster: Rc<Cluster>,
     pub(crate) dir: PathBuf,
     pub(crate) stalls: Rc<StallDetector>,
-    program: PathBuf,
+    pub(crate) program: PathBuf,
     links: Proxies,
-    launched: Vec<Option<NodeProcess>>,
+    launched: Vec<Option<TestNode>>,
     /// Processes that were killed but not yet reaped.
-    dying: Vec<Option<NodeProcess>>,
+    dying: Vec<Option<TestNode>>,
     wiped: u32,
-    _ports: Vec<Socket>,
+    _ports: Vec<NodePorts>,
 }
 
 impl Fleet {
@@ -85,27 +102,13 @@ impl Fleet {
 
     fn within(dir: PathBuf, fleet_config: FleetConfig) -> Result<Fleet, Failure> {
         let FleetConfig { program, ids, settings, seed, .. } = fleet_config;
-        let (mut ports, mut nodes) = (Vec::new(), Vec::new());
-        for _ in &ids {
-            let mut addresses = [SocketAddr::from((Ipv4Addr::LOCALHOST, 0)); 3];
-            for address in &mut addresses {
-                let (socket, bound) = reserve()?;
-                ports.push(socket);
-                *address = bound;
-            }
-            nodes.push(addresses);
-        }
-        let peers: Vec<SocketAddr> = nodes.iter().map(|[_, peer, _]| *peer).collect();
-        let links = Proxies::start(&peers, seed)?;
+        let ports = ids.iter().map(|_| NodePorts::reserve()).collect::<io::Result<Vec<_>>>()?;
+        let links = Proxies::start(&Vec::from_iter(ports.iter().map(|it| it.peer.address)), seed)?;
         let describe = |of: Option<usize>| {
             let mut text = format!("{settings}\n");
-            for (to, (id, [client, peer, http])) in ids.iter().zip(&nodes).enumerate() {
+            for (to, (id, ports)) in ids.iter().zip(&ports).enumerate() {
                 let proxy = links.all.iter().find(|link| Some(link.from) == of && link.to == to);
-                let peer = proxy.map_or(*peer, |link| link.address);
-                let _ = writeln!(
-                    text,
-                    "[[node]]\nid = {id}\nclient = \"{client}\"\npeer = \"{peer}\"\nhttp = \"{http}\"\n"
-                );
+                text += &ports.table_via(*id, proxy.map_or(ports.peer.address, |it| it.address));
             }
             text
         };
@@ -131,17 +134,14 @@ impl Fleet {
         let data_dir = self.dir.join("data");
         let config = self.dir.join(format!("{}.toml", node_config.id));
         let paths = ClusterPaths { config, data_dir };
-        let launched =
-            launch_program(&self.program, &paths, node_config, ProcessLifetime::Owned, &[], None)?;
-        foreign_load::add_node(launched.child.id());
-        *slot = Some(launched);
+        *slot = Some(TestNode::launch(&self.program, &paths, node_config, &[])?);
         Ok(())
     }
 
     /// Waits until the node's killed process has exited.
     pub(crate) fn reap(&mut self, node: usize) -> Result<(), Failure> {
         if let Some(mut dying) = self.dying.get_mut(node).and_then(Option::take) {
-            dying.child.wait()?;
+            dying.process.0.wait()?;
         }
         Ok(())
     }
@@ -210,20 +210,18 @@ impl Fleet {
         };
         let what = format!("node {} exits after SIGTERM", launched.node.id);
         let exit = async {
-            while matches!(launched.child.try_wait(), Ok(None)) {
+            while launched.process.is_running() {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        let result = self.until(&what, exit).await;
-        launched.child.kill()?;
-        result
+        self.until(&what, exit).await
     }
 
     /// Fails if a node has exited unexpectedly.
     pub(crate) fn check_alive(&mut self) -> Result<(), Failure> {
         for launched in self.launched.iter_mut().flatten() {
-            if let Some(status) = launched.child.try_wait()? {
-                let (id, tail) = (launched.node.id, launched.tail());
+            if let Some(status) = launched.process.0.try_wait()? {
+                let (id, tail) = (launched.node.id, launched.log.tail());
                 return Err(Failure::new(format!(
                     "node {id} {} unexpectedly:{tail}",
                     describe_exit(status)
@@ -235,24 +233,18 @@ impl Fleet {
 
     /// Sends SIGKILL without waiting for the exit.
     pub(crate) fn kill(&mut self, node: usize) -> Result<(), Failure> {
-        let (Some(launched), Some(dying)) = (self.launched.get_mut(node), self.dying.get_mut(node))
-        else {
-            return Ok(());
-        };
-        if let Some(launched) = launched {
-            launched.child.kill()?;
-        }
-        if let Some(launched) = launched.take() {
+        self.signal(node, Signal::SIGKILL)?;
+        if let Some(launched) = self.launched.get_mut(node).and_then(Option::take)
+            && let Some(dying) = self.dying.get_mut(node)
+        {
             *dying = Some(launched);
         }
         Ok(())
     }
 
-    /// Signals a node. Its pid cannot have been reused, because the child has not been reaped.
-    pub(crate) fn signal(&self, node: usize, signal: Signal) -> Result<(), Failure> {
-        let Some(Some(launched)) = self.launched.get(node) else { return Ok(()) };
-        let pid = i32::try_from(launched.child.id()).map_err(io::Error::other)?;
-        kill(Pid::from_raw(pid), signal).map_err(|error| {
+    pub(crate) fn signal(&mut self, node: usize, signal: Signal) -> Result<(), Failure> {
+        let Some(Some(launched)) = self.launched.get_mut(node) else { return Ok(()) };
+        launched.process.signal(signal).map_err(|error| {
             Failure::new(format!("cannot send {signal} to node {}: {error}", launched.node.id))
         })
     }
@@ -289,7 +281,7 @@ impl Fleet {
         }
         let end = Instant::now() + STOP_TIMEOUT;
         for launched in self.launched.iter_mut().flatten() {
-            while Instant::now() < end && matches!(launched.child.try_wait(), Ok(None)) {
+            while Instant::now() < end && launched.process.is_running() {
                 sleep(POLL_INTERVAL).await;
             }
         }
@@ -297,22 +289,11 @@ impl Fleet {
     }
 
     pub(crate) fn kill_all(&mut self) {
-        let all = self.launched.iter_mut().chain(&mut self.dying);
-        for mut launched in all.filter_map(Option::take) {
-            // An error means that the process has already exited.
-            let _ = launched.child.kill();
-            let _ = launched.child.wait();
-        }
+        self.launched.iter_mut().chain(&mut self.dying).for_each(|slot| *slot = None);
     }
 
     pub(crate) fn remove(&self) -> io::Result<()> {
         fs::remove_dir_all(&self.dir)
-    }
-}
-
-impl Drop for Fleet {
-    fn drop(&mut self) {
-        self.kill_all();
     }
 }
 
@@ -346,13 +327,4 @@ fn directory(name: &str) -> Result<PathBuf, Failure> {
         Ok(()) => Ok(dir),
         Err(error) => Err(Failure::new(format!("cannot create {}: {error}", dir.display()))),
     }
-}
-
-/// Reserves a port for the lifetime of the returned socket.
-pub(crate) fn reserve() -> io::Result<(Socket, SocketAddr)> {
-    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
-    socket.set_reuse_address(true)?;
-    socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;
-    let address = socket.local_addr()?.as_socket().ok_or(io::ErrorKind::Unsupported)?;
-    Ok((socket, address))
 }

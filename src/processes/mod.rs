@@ -31,6 +31,8 @@ mod faults;
 pub(crate) mod fleet;
 pub(crate) mod foreign_load;
 mod inspect;
+#[doc(hidden)]
+pub mod launcher;
 pub(crate) mod proxy;
 pub(crate) mod stalls;
 

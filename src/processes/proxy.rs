@@ -8,7 +8,7 @@
 //! A proxy holds one chunk of [`CHUNK_BYTES`]; further bytes stay in the socket buffers. A held
 //! link still accepts connections, but their handshake does not complete.
 
-use super::fleet::reserve;
+use super::launcher::Port;
 use simpledynamo_actors::harness::Rng;
 use std::{
     cell::RefCell,
@@ -89,7 +89,7 @@ impl Proxies {
         let (mut all, mut tasks) = (Vec::new(), Vec::new());
         for from in 0..peers.len() {
             for (to, target) in peers.iter().enumerate().filter(|(to, _)| *to != from) {
-                let (socket, address) = reserve()?;
+                let Port { socket, address } = Port::reserve()?;
                 socket.listen(BACKLOG)?;
                 socket.set_nonblocking(true)?;
                 let (forward, forward_flow) = watch::channel(Flow::OPEN);

@@ -60,7 +60,7 @@ impl LocalNodes {
 
     fn up_by(&self, command: &mut Command) -> Up {
         let log = fs::File::create(self.path("up.log")).unwrap();
-        let child = Process::spawn(command.stdout(Stdio::piped()).stderr(log));
+        let child = Process::spawn(command.stdout(Stdio::piped()).stderr(log)).unwrap();
         let mut up = Up { child, lines: Vec::new() };
         // Read only up to the last line of the startup output.
         for line in BufReader::new(up.child.0.stdout.take().unwrap()).lines() {
@@ -723,7 +723,8 @@ fn sighup_reloads_the_configuration() {
     let sandbox = five_nodes("");
     let path = sandbox.path("cluster.toml");
     let text = fs::read_to_string(&path).unwrap();
-    let Process(node) = &mut Process::spawn(sandbox.command("node 5554").stderr(Stdio::piped()));
+    let Process(node) =
+        &mut Process::spawn(sandbox.command("node 5554").stderr(Stdio::piped())).unwrap();
     let mut log = BufReader::new(node.stderr.take().unwrap()).lines().map(Result::unwrap);
     log.find(|line| line.contains("node 5554 is up")).unwrap();
     let other = text.replace(LONG_DEADLINE, "").replacen("127.0.0.1", "127.0.0.9", 5);
@@ -792,7 +793,7 @@ fn runs_and_stops(sandbox: &LocalNodes) -> String {
     let mut logged = String::new();
     for signal in [Signal::SIGTERM, Signal::SIGINT] {
         let Process(node) =
-            &mut Process::spawn(sandbox.command("node 5554").stderr(Stdio::piped()));
+            &mut Process::spawn(sandbox.command("node 5554").stderr(Stdio::piped())).unwrap();
         let mut log = BufReader::new(node.stderr.take().unwrap());
         let mut line = String::new();
         while !line.contains("node 5554 is up") {

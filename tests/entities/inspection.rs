@@ -136,7 +136,7 @@ fn flow_draws_a_story_across_nodes_and_its_steps_on_request() {
     });
 
     let mut follow = cluster.command("flow --follow --list --key shop/live");
-    let mut follow = Process::spawn(follow.stdout(Stdio::piped()));
+    let mut follow = Process::spawn(follow.stdout(Stdio::piped())).unwrap();
     let mut lines = BufReader::new(follow.0.stdout.take().unwrap()).lines();
     let reader = std::thread::spawn(move || lines.next().unwrap().unwrap());
     while !reader.is_finished() {

@@ -163,7 +163,7 @@ fn stuck_and_failed_runs_are_counted_and_listed() {
     expect(&cluster, "show sum/unlucky", 0, &["cause: "]);
 
     let mut wait = cluster.command("workflows wait sum/unlucky");
-    let mut wait = Process::spawn(wait.stdout(Stdio::piped()).stderr(Stdio::piped()));
+    let mut wait = Process::spawn(wait.stdout(Stdio::piped()).stderr(Stdio::piped())).unwrap();
     let mut notes = BufReader::new(wait.0.stderr.take().unwrap()).lines();
     assert!(notes.any(|note| note.unwrap().contains("is stuck")));
     IS_FIXED.store(true, Relaxed);

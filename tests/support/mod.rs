@@ -8,11 +8,8 @@ mod resp;
 mod wait;
 
 pub(crate) use self::{nodes::*, process::*, resp::*, wait::*};
-use std::{
-    net::TcpListener,
-    sync::atomic::{AtomicU32, Ordering},
-    time::Duration,
-};
+use simpledynamo::processes::launcher::Port;
+use std::{cell::RefCell, time::Duration};
 
 /// A `cluster.toml` line whose deadline outlasts any stall, for tests that are not about timeouts.
 pub(crate) const LONG_DEADLINE: &str = "deadline = \"60s\"\n";
@@ -20,20 +17,13 @@ pub(crate) const LONG_DEADLINE: &str = "deadline = \"60s\"\n";
 /// Timeout of waits for a condition. Only a failing test waits this long.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Returns unused ports, each only once per process. They lie below the ephemeral range, because an
-/// outgoing connection could otherwise take a port before its node binds it.
+/// Returns free ports, which stay reserved until the test's thread ends.
 pub(crate) fn free_ports(count: usize) -> Vec<u16> {
-    const FIRST: u32 = 14_000;
-    const COUNT: u32 = 18_000;
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    // Concurrent test processes start at different ports.
-    let start = std::process::id().wrapping_mul(977);
-    let candidates = std::iter::repeat_with(|| NEXT.fetch_add(1, Ordering::Relaxed));
-    candidates
-        .map(|n| u16::try_from(FIRST + start.wrapping_add(n) % COUNT).unwrap())
-        .filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
-        .take(count)
-        .collect()
+    thread_local!(static RESERVED: RefCell<Vec<Port>> = RefCell::default());
+    let ports = Vec::from_iter((0..count).map(|_| Port::reserve().unwrap()));
+    let numbers = ports.iter().map(|port| port.address.port()).collect();
+    RESERVED.with_borrow_mut(|reserved| reserved.extend(ports));
+    numbers
 }
 
 pub(crate) fn runtime() -> tokio::runtime::Runtime {

@@ -8,7 +8,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use simpledynamo::common::pidfile;
+use simpledynamo::{common::pidfile, processes::launcher::NodePorts};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
@@ -25,8 +25,7 @@ const PRINTED_LOG_LINES: usize = 100;
 /// The nodes' processes end with the test. If the test panics, their logs are printed.
 pub(crate) struct LocalNodes {
     pub(crate) dir: TempDir,
-    /// The client, peer and HTTP port of each node.
-    ports: BTreeMap<String, Vec<u16>>,
+    ports: BTreeMap<String, NodePorts>,
     running: BTreeMap<String, Process>,
 }
 
@@ -58,7 +57,7 @@ impl LocalNodes {
 
     /// Starts all nodes, and waits until they are in sync.
     pub(crate) fn started(mut self) -> LocalNodes {
-        self.ports.clone().keys().for_each(|id| self.start(id));
+        Vec::from_iter(self.ports.keys().cloned()).iter().for_each(|id| self.start(id));
         self.wait_in_sync();
         self
     }
@@ -69,24 +68,22 @@ impl LocalNodes {
         self.run("status --wait 120s").unwrap()
     }
 
-    /// Returns the node's client, peer and HTTP address. The first call chooses free ports.
-    fn addresses(&mut self, id: &str) -> [String; 3] {
-        let ports = self.ports.entry(id.to_owned()).or_insert_with(|| free_ports(3));
-        [0, 1, 2].map(|at| format!("127.0.0.1:{}", ports[at]))
+    /// The first call for a node chooses its ports.
+    fn ports(&mut self, id: &str) -> &NodePorts {
+        self.ports.entry(id.to_owned()).or_insert_with(|| NodePorts::reserve().unwrap())
     }
 
     /// Appends a `[[node]]` table to `cluster.toml`.
     pub(crate) fn add_table(&mut self, id: &str) {
-        let [client, peer, http] = self.addresses(id);
-        let fields = format!("client = {client:?}\npeer = {peer:?}\nhttp = {http:?}");
-        self.edit(|text| format!("{text}[[node]]\nid = {id}\n{fields}\n"));
+        let table = self.ports(id).table(id.parse().unwrap());
+        self.edit(|text| format!("{text}{table}"));
     }
 
     /// Returns options with free addresses for a node that has no `[[node]]` table.
     pub(crate) fn new_addresses(&mut self, id: &str) -> String {
-        self.ports.remove(id);
-        let [client, peer, http] = self.addresses(id);
-        format!("--client {client} --peer {peer} --http {http}")
+        // The former ports stay reserved meanwhile, so the new ones differ.
+        let _former = self.ports.remove(id);
+        self.ports(id).options().join(" ")
     }
 
     pub(crate) fn command(&self, line: &str) -> Command {
@@ -127,9 +124,8 @@ impl LocalNodes {
     /// Starts any process in the directory, and appends both of its outputs to `NAME.log`.
     pub(crate) fn spawn(&mut self, name: &str, command: &mut Command) {
         let log = self.path(&format!("{name}.log"));
-        let log = fs::File::options().create(true).append(true).open(log).unwrap();
-        command.current_dir(&self.dir).stdout(log.try_clone().unwrap()).stderr(log);
-        self.running.insert(name.to_owned(), Process::spawn(command));
+        let process = Process::spawn_with_log(command.current_dir(&self.dir), &log);
+        self.running.insert(name.to_owned(), process.unwrap());
     }
 
     pub(crate) fn log(&self, name: &str) -> String {
@@ -146,7 +142,7 @@ impl LocalNodes {
     }
 
     pub(crate) fn is_running(&mut self, name: &str) -> bool {
-        self.running.get_mut(name).unwrap().0.try_wait().unwrap().is_none()
+        self.running.get_mut(name).unwrap().is_running()
     }
 
     /// Waits until the process ends by itself, and returns its exit code.
@@ -223,11 +219,11 @@ impl LocalNodes {
     }
 
     pub(crate) fn client_port(&self, id: &str) -> u16 {
-        self.ports[id][0]
+        self.ports[id].client.address.port()
     }
 
     pub(crate) fn http_port(&self, id: &str) -> u16 {
-        self.ports[id][2]
+        self.ports[id].http.address.port()
     }
 
     /// Connects as soon as the node listens.

@@ -4,30 +4,11 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+pub(crate) use simpledynamo::processes::launcher::Process;
 use std::{
     path::Path,
-    process::{Child, Command, Output},
+    process::{Command, Output},
 };
-
-/// A child process that is killed on drop.
-pub(crate) struct Process(pub(crate) Child);
-
-impl Process {
-    pub(crate) fn spawn(command: &mut Command) -> Process {
-        Process(command.spawn().unwrap())
-    }
-
-    pub(crate) fn exit_code(&mut self) -> Option<i32> {
-        self.0.wait().unwrap().code()
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 pub(crate) fn send_signal(pid: u32, signal: Signal) {
     kill(Pid::from_raw(pid.try_into().unwrap()), signal).unwrap();

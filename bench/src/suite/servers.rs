@@ -1,23 +1,26 @@
 //! Server processes under test: start, fault injection and shutdown.
 //!
-//! Servers listen on free loopback ports below Linux's ephemeral range, so that a killed server can
-//! rebind its ports. Dropping [`Servers`] kills the processes and removes their data. If this
-//! process dies first, the kernel kills them (`PR_SET_PDEATHSIG`).
+//! Dropping [`Servers`] kills the processes and removes their data. If this process dies first, the
+//! kernel kills them (`PR_SET_PDEATHSIG`).
 
 use super::{Interrupt, run_interruptible};
-use crate::{etcd, fill, plan::Protocol};
+use crate::{
+    etcd, fill,
+    launcher::{NodePorts, Port, Process},
+    plan::Protocol,
+};
+use nix::sys::signal::Signal;
 use std::{
     fmt::Write as _,
-    fs::{self, File},
+    fs,
     io::{self, Read, Write},
-    net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream},
+    net::{SocketAddr, TcpStream},
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
-    process::{Child, Command},
+    process::Command,
     time::{Duration, Instant},
 };
 
-const PORTS: std::ops::Range<u16> = 20_000..32_000;
 pub const IDS: [u32; 5] = [5554, 5556, 5558, 5560, 5562];
 pub const LEADER: &str = "leader";
 pub const PRIMARY: &str = "primary";
@@ -162,8 +165,10 @@ pub struct Servers {
     pub sentinels: Vec<SocketAddr>,
     dynamo: PathBuf,
     dir: PathBuf,
-    ports: Vec<u16>,
-    children: Vec<Option<Child>>,
+    /// Redis has no peer ports, so its Sentinels use them.
+    ports: Vec<NodePorts>,
+    cluster_ports: Vec<Port>,
+    children: Vec<Option<Process>>,
     interrupt: Interrupt,
 }
 
@@ -181,7 +186,8 @@ impl Servers {
             fs::remove_dir_all(dir)?;
         }
         fs::create_dir_all(dir)?;
-        let ports = free_ports(4 * IDS.len())?;
+        let ports = IDS.iter().map(|_| NodePorts::reserve()).collect::<io::Result<Vec<_>>>()?;
+        let cluster_ports = IDS.iter().map(|_| Port::reserve()).collect::<io::Result<_>>()?;
         let client_ports = if group.protocol() == Protocol::Etcd || group.is_dynamo() {
             group.servers()
         } else {
@@ -189,12 +195,13 @@ impl Servers {
         };
         let mut servers = Servers {
             group,
-            addresses: ports.iter().take(client_ports).map(|port| local(*port)).collect(),
+            addresses: ports.iter().take(client_ports).map(|it| it.client.address).collect(),
             protocol: group.protocol(),
             sentinels: Vec::new(),
             dynamo: dynamo.to_owned(),
             dir: dir.to_owned(),
             ports,
+            cluster_ports,
             children: Vec::new(),
             interrupt: interrupt.clone(),
         };
@@ -231,12 +238,8 @@ impl Servers {
         Ok(())
     }
 
-    fn spawn(&self, mut command: Command, name: &str) -> io::Result<Child> {
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(self.dir.join(name.to_owned() + ".log"))?;
-        command.stdin(std::process::Stdio::null()).stdout(log.try_clone()?).stderr(log);
+    fn spawn(&self, mut command: Command, name: &str) -> io::Result<Process> {
+        command.stdin(std::process::Stdio::null());
         // Use a separate process group, so that Ctrl-C reaches only this process.
         command.process_group(0);
         // SAFETY: one system call, which allocates nothing and takes no lock.
@@ -246,14 +249,18 @@ impl Servers {
                 Ok(rustix::process::set_parent_process_death_signal(signal)?)
             });
         }
-        let program = command.get_program().display().to_string();
-        command.spawn().map_err(|error| io::Error::new(error.kind(), format!("{program}: {error}")))
+        Process::spawn_with_log(&mut command, &self.dir.join(format!("{name}.log")))
+    }
+
+    fn client_port(&self, at: usize) -> String {
+        self.ports[at].client.address.port().to_string()
     }
 
     fn etcd(&self, at: usize) -> Command {
-        let url = |port: u16| format!("http://127.0.0.1:{port}");
-        let members: Vec<_> = (0..3).map(|i| format!("n{i}={}", url(self.ports[i + 3]))).collect();
-        let (client, peer) = (url(self.ports[at]), url(self.ports[at + 3]));
+        let url = |port: &Port| format!("http://{}", port.address);
+        let members: Vec<_> =
+            (0..3).map(|i| format!("n{i}={}", url(&self.ports[i].peer))).collect();
+        let (client, peer) = (url(&self.ports[at].client), url(&self.ports[at].peer));
         let mut command = Command::new(self.group.program());
         command.args(["--name", &format!("n{at}"), "--log-level", "error"]);
         command.arg("--data-dir").arg(self.dir.join(at.to_string()));
@@ -269,21 +276,21 @@ impl Servers {
         let dir = self.dir.join(at.to_string());
         fs::create_dir_all(&dir)?;
         let mut command = Command::new(self.group.program());
-        command.args(["--port", &self.ports[at].to_string(), "--bind", "127.0.0.1"]);
+        command.args(["--port", &self.client_port(at), "--bind", "127.0.0.1"]);
         command.arg("--dir").arg(dir).args(["--save", "", "--maxclients", "10000"]);
         command.args(["--repl-diskless-sync-delay", "0"]);
         if matches!(self.group, Group::RedisAof | Group::ValkeyAof) {
             command.args(["--appendonly", "yes", "--appendfsync", "always"]);
         }
         if at > 0 {
-            command.args(["--replicaof", "127.0.0.1", &self.ports[0].to_string()]);
+            command.args(["--replicaof", "127.0.0.1", &self.client_port(0)]);
         }
         Ok(command)
     }
 
     fn kvrocks(&self) -> Command {
         let mut command = Command::new(self.group.program());
-        command.args(["--port", &self.ports[0].to_string(), "--bind", "127.0.0.1"]);
+        command.args(["--port", &self.client_port(0), "--bind", "127.0.0.1"]);
         command.arg("--dir").arg(&self.dir).args(["--rocksdb.write_options.sync", "yes"]);
         // As much cache as a node of SimpleDynamo has, in MiB.
         command.args(["--rocksdb.block_cache_size", "96"]);
@@ -303,13 +310,9 @@ impl Servers {
             let _ = writeln!(text, "[limits]\n{limits}");
         }
         for (at, id) in IDS.iter().enumerate().take(self.group.servers()) {
-            let [client, peer, http] = [at, at + 5, at + 10].map(|at| local(self.ports[at]));
-            let _ = writeln!(
-                text,
-                "[[node]]\nid = {id}\nclient = \"{client}\"\npeer = \"{peer}\"\nhttp = \"{http}\""
-            );
+            text += &self.ports[at].table(*id);
             if self.group.is_cluster_aware() {
-                let _ = writeln!(text, "cluster = \"{}\"", local(self.ports[at + 15]));
+                let _ = writeln!(text, "cluster = \"{}\"", self.cluster_ports[at].address);
             }
         }
         text
@@ -363,7 +366,8 @@ impl Servers {
     /// Fails if a server has exited. The error quotes the last lines of its log.
     pub fn check(&mut self) -> io::Result<()> {
         for (at, child) in self.children.iter_mut().enumerate() {
-            let Some(ended) = child.as_mut().map(Child::try_wait).transpose()?.flatten() else {
+            let Some(ended) = child.as_mut().map(|it| it.0.try_wait()).transpose()?.flatten()
+            else {
                 continue;
             };
             let log = fs::read_to_string(self.dir.join(format!("{at}.log"))).unwrap_or_default();
@@ -381,7 +385,7 @@ impl Servers {
     /// The addresses of the measured clients.
     pub fn load_addresses(&self) -> Vec<SocketAddr> {
         match self.group.is_cluster_aware() {
-            true => self.ports[15..].iter().map(|port| local(*port)).collect(),
+            true => self.cluster_ports.iter().map(|port| port.address).collect(),
             false => self.addresses.clone(),
         }
     }
@@ -407,11 +411,11 @@ impl Servers {
 
     /// The ids of the running server processes, without Sentinels.
     pub fn pids(&self) -> Vec<u32> {
-        self.children.iter().take(self.group.servers()).flatten().map(Child::id).collect()
+        self.children.iter().take(self.group.servers()).flatten().map(|it| it.0.id()).collect()
     }
 
     pub fn pid(&self, at: usize) -> Option<u32> {
-        self.children.get(at)?.as_ref().map(Child::id)
+        self.children.get(at)?.as_ref().map(|it| it.0.id())
     }
 
     /// A server's name in the report.
@@ -446,15 +450,18 @@ impl Servers {
     /// Kills a server if it is running, and waits for it to exit.
     pub fn kill(&mut self, at: usize) -> io::Result<()> {
         if let Some(mut child) = self.children.get_mut(at).and_then(Option::take) {
-            child.kill()?;
-            child.wait()?;
+            child.0.kill()?;
+            child.0.wait()?;
         }
         Ok(())
     }
 
     /// Resumes a stopped server with SIGCONT.
-    pub fn resume(&self, at: usize) -> io::Result<()> {
-        signal(self.pid(at), rustix::process::Signal::CONT)
+    pub fn resume(&mut self, at: usize) -> io::Result<()> {
+        match self.children.get_mut(at) {
+            Some(Some(child)) => child.signal(Signal::SIGCONT),
+            _ => Ok(()),
+        }
     }
 
     /// Removes the data of a killed SimpleDynamo node.
@@ -464,15 +471,12 @@ impl Servers {
 
     /// Shuts all servers down with SIGTERM, and keeps their data.
     pub fn stop(&mut self) -> io::Result<()> {
-        for at in 0..self.children.len() {
-            signal(self.pid(at), rustix::process::Signal::TERM)?;
+        for child in self.children.iter_mut().flatten() {
+            child.signal(Signal::SIGTERM)?;
         }
         let until = Instant::now() + STOP_TIMEOUT;
         for child in self.children.iter_mut().flatten() {
-            while child.try_wait()?.is_none() {
-                if Instant::now() > until {
-                    child.kill()?;
-                }
+            while child.is_running() && Instant::now() < until {
                 std::thread::sleep(POLL_EVERY);
             }
         }
@@ -492,7 +496,7 @@ impl Servers {
 
     /// Fetches a SimpleDynamo node's `/status`.
     pub fn status(&self, at: usize) -> io::Result<serde_json::Value> {
-        let response = query(local(self.ports[at + 10]), "GET /status HTTP/1.0\r\n\r\n")?;
+        let response = query(self.ports[at].http.address, "GET /status HTTP/1.0\r\n\r\n")?;
         let (_, body) = response.split_once("\r\n\r\n").unwrap_or_default();
         Ok(serde_json::from_str(body)?)
     }
@@ -514,15 +518,15 @@ impl Servers {
 
     /// Starts three Sentinels, which fail over after one second of silence.
     pub fn start_sentinels(&mut self) -> io::Result<()> {
-        self.sentinels = self.ports[3..6].iter().map(|port| local(*port)).collect();
+        self.sentinels = self.ports[..3].iter().map(|it| it.peer.address).collect();
         for at in 3..6 {
             let conf = self.dir.join(format!("sentinel{at}.conf"));
             let text = format!(
                 "port {}\nbind 127.0.0.1\ndir {}\nsentinel monitor bench 127.0.0.1 {} 2\n\
                  sentinel down-after-milliseconds bench 1000\nsentinel failover-timeout bench 5000\n",
-                self.ports[at],
+                self.sentinels[at - 3].port(),
                 self.dir.display(),
-                self.ports[0]
+                self.client_port(0)
             );
             fs::write(&conf, text)?;
             let mut command = Command::new("redis-server");
@@ -547,40 +551,9 @@ impl Servers {
 
 impl Drop for Servers {
     fn drop(&mut self) {
-        for child in self.children.iter_mut().flatten() {
-            // SIGKILL also ends a stopped process, and the data is discarded anyway.
-            let _ = child.kill();
-        }
-        for child in self.children.iter_mut().flatten() {
-            let _ = child.wait();
-        }
+        self.children.clear();
         let _ = fs::remove_dir_all(&self.dir);
     }
-}
-
-fn signal(pid: Option<u32>, signal: rustix::process::Signal) -> io::Result<()> {
-    let pid = pid.and_then(|pid| rustix::process::Pid::from_raw(i32::try_from(pid).ok()?));
-    match pid {
-        Some(pid) => Ok(rustix::process::kill_process(pid, signal)?),
-        None => Ok(()),
-    }
-}
-
-pub fn local(port: u16) -> SocketAddr {
-    (Ipv4Addr::LOCALHOST, port).into()
-}
-
-/// Finds free ports. All stay bound until the last is found, so that they are distinct.
-pub fn free_ports(count: usize) -> io::Result<Vec<u16>> {
-    // Concurrent processes start at different ports.
-    let begin = PORTS.start + (std::process::id() * 37 % PORTS.len() as u32) as u16;
-    let all = (begin..PORTS.end).chain(PORTS.start..begin);
-    let listeners = all.filter_map(|port| TcpListener::bind(local(port)).ok()).take(count);
-    let listeners: Vec<_> = listeners.collect();
-    if listeners.len() < count {
-        return Err(io::Error::other(format!("fewer than {count} ports of {PORTS:?} are free")));
-    }
-    listeners.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
 }
 
 /// Sends a request, and reads until the server closes the connection or falls silent.

@@ -12,13 +12,10 @@ use super::{
 use crate::{
     client::ring::{self, RingMaps},
     config::Node,
-    local::{
-        ClusterPaths,
-        launch::{NodeProcess, ProcessLifetime, launch, wait_until_serving},
-    },
+    local::{ClusterPaths, launch::wait_until_serving},
     processes::{
-        fleet::{Fleet, POLL_INTERVAL, reserve},
-        foreign_load,
+        fleet::{Fleet, POLL_INTERVAL, TestNode},
+        launcher::NodePorts,
     },
 };
 use simpledynamo_actors::{
@@ -26,8 +23,7 @@ use simpledynamo_actors::{
     messages::{ChangeRing, RingError},
 };
 use simpledynamo_protocol::ring::{NodeId, Ring, change::RingChange, map};
-use socket2::Socket;
-use std::{ops::Range, time::Duration};
+use std::{ops::Range, path::PathBuf, time::Duration};
 use tokio::time::sleep;
 
 /// The time for which a change runs before the next kill.
@@ -37,8 +33,9 @@ const MAP_INTERVAL: Duration = ms(200);
 /// A node that joins during the run. Its process ends with it.
 struct ExtraNode {
     paths: ClusterPaths,
-    process: NodeProcess,
-    _ports: [Socket; 3],
+    program: PathBuf,
+    launched: TestNode,
+    _ports: NodePorts,
 }
 
 impl ExtraNode {
@@ -46,16 +43,17 @@ impl ExtraNode {
         let ring = shared.ring.borrow().clone();
         let last = ring.nodes().chain(ring.map().removed.iter().copied()).max();
         let id = NodeId(last.map_or(1, |last| last.0 + 1));
-        let ports = [reserve()?, reserve()?, reserve()?];
-        let [client, peer, http] = ports.each_ref().map(|(_, address)| (*address).into());
+        let ports = NodePorts::reserve()?;
+        let [client, peer, http] =
+            [&ports.client, &ports.peer, &ports.http].map(|it| it.address.into());
         let node = Node { id, client, peer, http, cluster: None, sentinel: None, tls: None };
-        let addresses = node.addresses().map(|(name, address)| format!("--{name}={address}"));
-        let options: Vec<_> = addresses.chain(["--join".to_owned()]).collect();
+        let mut options = ports.options();
+        options.push("--join".to_owned());
         let paths =
             ClusterPaths { config: fleet.cluster.file.clone(), data_dir: fleet.dir.join("data") };
-        let process = launch(&paths, &node, ProcessLifetime::Owned, &options)?;
-        foreign_load::add_node(process.child.id());
-        let extra = ExtraNode { paths, process, _ports: ports.map(|(socket, _)| socket) };
+        let program = fleet.program.clone();
+        let launched = TestNode::launch(&program, &paths, &node, &options)?;
+        let extra = ExtraNode { paths, program, launched, _ports: ports };
         fleet
             .until(&format!("node {id} has joined"), wait_until_serving(&shared.cluster, &node))
             .await?;
@@ -63,26 +61,17 @@ impl ExtraNode {
     }
 
     fn id(&self) -> NodeId {
-        self.process.node.id
+        self.launched.node.id
     }
 
     async fn crash(&mut self, shared: &TortureState, downtime: Duration) -> Result<(), Failure> {
         shared.log(format!("{}: kill", self.id()))?;
         shared.events.count("kills of a node that joins or leaves");
-        self.process.child.kill()?;
-        self.process.child.wait()?;
+        self.launched.process.0.kill()?;
+        self.launched.process.0.wait()?;
         wait(shared, downtime).await;
-        self.process = launch(&self.paths, &self.process.node, ProcessLifetime::Owned, &[])?;
-        foreign_load::add_node(self.process.child.id());
+        self.launched = TestNode::launch(&self.program, &self.paths, &self.launched.node, &[])?;
         Ok(())
-    }
-}
-
-impl Drop for ExtraNode {
-    fn drop(&mut self) {
-        // An error means that the process has already exited.
-        let _ = self.process.child.kill();
-        let _ = self.process.child.wait();
     }
 }
 
@@ -131,7 +120,7 @@ async fn run(
     for extra in extras {
         wait(shared, rng.span(&KILL_INTERVAL)).await;
         extra.crash(shared, rng.span(&FAULT_DURATION)).await?;
-        fleet.until("a killed node is back", is_back(shared, &extra.process.node)).await?;
+        fleet.until("a killed node is back", is_back(shared, &extra.launched.node)).await?;
         for node in 0..shared.cluster.nodes.len() {
             fleet.ready(node).await?;
         }
