@@ -32,8 +32,6 @@ pub(super) async fn read(cluster: &Cluster) -> Result<Option<KeysPage>, Failure>
     let payload = match call(&mut clients, cluster, &[b"DYNAMO", b"CATALOG", b"DUMP"]).await? {
         Reply::Bulk(Some(payload)) => payload,
         Reply::Bulk(None) => return Ok(None),
-        // A cluster with an older node has no catalog.
-        Reply::Error(text) if text.starts_with("ERR unknown subcommand") => return Ok(None),
         Reply::Error(text) if text.starts_with("NOPERM") => {
             out::note(
                 "users, settings, scripts and functions are left out, because `default` lacks \

@@ -1,6 +1,6 @@
 //! The cut of a backup: takes the nodes' snapshots, renews their leases, and releases them.
 
-use super::RETRY_DELAY;
+use super::{RETRY_DELAY, UNKNOWN_SUBCOMMAND, explain_refusal};
 use crate::{
     common::out,
     config::{Cluster, Node},
@@ -133,8 +133,8 @@ impl<'a> ClusterSnapshot<'a> {
         {
             match reply {
                 Ok(_) => nodes.push(*id),
-                Err(CallError::Refused(text)) if text.starts_with("ERR unknown subcommand") => {
-                    return Ok(Err(format!("node {id} runs a version without snapshots")));
+                Err(CallError::Refused(text)) if text.starts_with(UNKNOWN_SUBCOMMAND) => {
+                    return Err(Failure::new(format!("node {id}: {}", explain_refusal(&text))));
                 }
                 Err(CallError::Refused(text)) if text.starts_with("NOPERM") => {
                     return Ok(Err("the user `default` may not run DYNAMO SNAPSHOT".to_owned()));

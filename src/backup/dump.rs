@@ -6,23 +6,19 @@
 //! listings. Slices rotate among the replicas, and fail over to the next one.
 
 use super::{
-    BackupError, BackupScope, BackupSource, ClusterSnapshot, CopyCounts, KeyReceiver, QueuedKey,
-    REPLY_TIMEOUT, Servers, Throttle, catalog, fetch_all, key_queue,
+    BackupError, BackupScope, BackupSource, ClusterSnapshot, CopyCounts, Throttle, catalog,
     large_key::LargeKeyReader,
     replicas::{ReplicaClients, unexpected},
     snapshot,
     spool::{Spool, SpooledKey},
 };
 use crate::{
-    common::{out, plural::plural},
+    common::out,
     config::Cluster,
-    local::{
-        client::{Client, Reply},
-        failure::Failure,
-    },
+    local::{client::Reply, failure::Failure},
 };
-use futures::future::{join_all, try_join_all};
-use simpledynamo_data::{rdb::FragmentWriter, value::Key};
+use futures::future::try_join_all;
+use simpledynamo_data::value::Key;
 use simpledynamo_protocol::ring::{NodeId, Ring};
 use std::{
     path::Path,
@@ -74,21 +70,6 @@ pub(crate) async fn read_cluster(
         // If the writer has ended, its result says why.
         let _ = pages.send(BackupItem::Keys(catalog)).await;
     }
-    if matches!(source, BackupSource::Live(_)) && !all_support_dump(cluster).await {
-        let (keys, found) = key_queue(&cluster.limits);
-        let servers = Servers::Cluster(cluster);
-        let fetch = async {
-            // Moved here, so that the queue closes when this block ends.
-            let keys = keys;
-            let counts = CopyCounts::default();
-            fetch_all(&servers, &keys, &counts).await?;
-            match counts.failed.into_inner() {
-                0 => Ok(()),
-                failed => Err(Failure::new(format!("{} cannot be read", plural(failed, "key")))),
-            }
-        };
-        return Ok(tokio::try_join!(fetch, pack(found, &pages)).map(drop)?);
-    }
     let (ring, next_slice) = (cluster.ring(), AtomicU64::new(0));
     let large_keys = Arc::new(Semaphore::new(LARGE_KEYS));
     let spool = Spool { path: spool, throttle, counts };
@@ -112,35 +93,6 @@ async fn read_catalog(cluster: &Cluster, scope: &BackupScope) -> Result<Option<K
         out::note("missing: users, settings, scripts and functions");
         None
     }))
-}
-
-/// Whether all reachable nodes support `DYNAMO DUMP`. Older versions do not.
-async fn all_support_dump(cluster: &Cluster) -> bool {
-    let password = cluster.password.as_ref().map(|password| password.0.as_str());
-    let probes = cluster.nodes.iter().map(|node| async move {
-        let mut client = Client::connect(node, password).await.ok()?;
-        client.call(&[b"DYNAMO", b"DUMP", b"0", b"0"], REPLY_TIMEOUT).await.ok()
-    });
-    let unknown = |reply| matches!(reply, Some(Reply::Error(text)) if text.starts_with("ERR unknown subcommand"));
-    !join_all(probes).await.into_iter().any(unknown)
-}
-
-/// Packs individually dumped keys into pages.
-async fn pack(found: KeyReceiver, pages: &mpsc::Sender<BackupItem>) -> Result<(), Failure> {
-    let mut taken: Vec<QueuedKey> = Vec::new();
-    while found.take(&mut taken).await {
-        let mut keys = FragmentWriter::default();
-        for (dumped, _) in taken.drain(..) {
-            if !keys.add_dumped(dumped.database, &dumped.key, dumped.expires_at, &dumped.dump) {
-                return Err(Failure::new("a node returned an invalid dump"));
-            }
-        }
-        let (bytes, keys) = keys.end();
-        if pages.send(BackupItem::Keys(KeysPage { bytes, keys })).await.is_err() {
-            break;
-        }
-    }
-    Ok(())
 }
 
 /// The state that the readers of all slices share.
@@ -228,18 +180,13 @@ async fn read_part(
 ) -> Result<SlicePart, Failure> {
     let [from, to] = [from, to].map(|position| position.to_string());
     let command: [&[u8]; 5] = [b"DYNAMO", b"DUMP", from.as_bytes(), to.as_bytes(), b"PAGED"];
-    let [without_option @ .., _] = command;
     let mut reply = clients.call(replicas, &command).await?;
-    // An older node lacks the option. Its cluster has no paged keys.
-    if matches!(&reply, Reply::Error(text) if text.starts_with("ERR wrong number of arguments")) {
-        reply = clients.call(replicas, &without_option).await?;
-    }
     parse_part(&mut reply).ok_or_else(|| unexpected(&reply))
 }
 
 fn parse_part(reply: &mut Reply) -> Option<SlicePart> {
     let Reply::Array(parts) = reply else { return None };
-    let [Reply::Bulk(next), Reply::Integer(keys), Reply::Bulk(Some(bytes)), rest @ ..] =
+    let [Reply::Bulk(next), Reply::Integer(keys), Reply::Bulk(Some(bytes)), Reply::Array(names)] =
         &mut parts[..]
     else {
         return None;
@@ -248,11 +195,7 @@ fn parse_part(reply: &mut Reply) -> Option<SlicePart> {
         Reply::Bulk(Some(name)) => Some(Key::from(&name[..])),
         _ => None,
     };
-    let large = match rest {
-        [] => Vec::new(),
-        [Reply::Array(names)] => names.iter().map(key).collect::<Option<_>>()?,
-        _ => return None,
-    };
+    let large = names.iter().map(key).collect::<Option<_>>()?;
     let next = match next {
         Some(next) => Some(std::str::from_utf8(next).ok()?.parse().ok()?),
         None => None,

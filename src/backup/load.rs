@@ -1,8 +1,8 @@
 //! Writes a collection that is too large for `RESTORE` to the cluster, with `DYNAMO LOAD`.
 
 use super::{
-    ATTEMPTS_MAX, BUSY_PATIENCE, CopyCounts, DumpedKey, RETRY_DELAY, Servers, existing::RefusedKey,
-    is_transient, pipeline::UNKNOWN_SUBCOMMAND, reply_timeout,
+    ATTEMPTS_MAX, BUSY_PATIENCE, CopyCounts, DumpedKey, RETRY_DELAY, connect_to_any,
+    existing::RefusedKey, explain_refusal, is_transient, reply_timeout,
 };
 use crate::{
     client::busy::{Backoff, is_busy},
@@ -46,7 +46,7 @@ pub(super) async fn store_large<'a>(
     let mut attempt = 0;
     while attempt < ATTEMPTS_MAX {
         // Closing the connection abandons a failed attempt.
-        let client = Servers::Cluster(cluster).connect(index + attempt).await?;
+        let client = connect_to_any(cluster, index + attempt).await?;
         let mut loader =
             KeyLoader { client, dumped, counts, command_bytes, limit, is_committing: false };
         why = match loader.load(paged, replace).await {
@@ -66,12 +66,8 @@ pub(super) async fn store_large<'a>(
                 break;
             }
             Err(LoadError::Refused(text)) if is_transient(&text) => text,
-            Err(LoadError::Refused(text)) if text.starts_with(UNKNOWN_SUBCOMMAND) => {
-                why = "it exceeds limits.value_bytes, and a node is too old for that".to_owned();
-                break;
-            }
             Err(LoadError::Refused(text)) => {
-                why = text;
+                why = explain_refusal(&text);
                 break;
             }
             Err(LoadError::Broken(error)) => error.to_string(),

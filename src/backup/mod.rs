@@ -40,7 +40,6 @@ pub(crate) use lock_file::LockFile;
 pub(crate) use output::write_backup;
 pub(crate) use pause::{EntityPause, RestorePhase};
 pub(crate) use restore::store_all;
-pub(crate) use scan::{Servers, fetch_all};
 pub(crate) use snapshot::BackupError;
 pub(crate) use summary::FileSummary;
 pub(crate) use throttle::Throttle;
@@ -319,6 +318,31 @@ impl CopyCounts {
             ))),
         }
     }
+}
+
+/// Connects to the first node that answers, starting at index `from`.
+pub(crate) async fn connect_to_any(cluster: &Cluster, from: usize) -> Result<Client, Failure> {
+    const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+    let mut why = String::new();
+    let password = cluster.password.as_ref().map(|password| password.0.as_str());
+    let nodes = cluster.nodes.len();
+    for node in cluster.nodes.iter().cycle().skip(from % nodes.max(1)).take(nodes) {
+        match Client::connect_within(node, password, CONNECT_TIMEOUT).await {
+            Ok(client) => return Ok(client),
+            Err(error) => why = format!("{}: {error}", node.client),
+        }
+    }
+    Err(Failure::new(format!("cannot connect to any node; {why}")))
+}
+
+const UNKNOWN_SUBCOMMAND: &str = "ERR unknown subcommand";
+
+/// Adds advice to an error reply which says that the node lacks a command of this program.
+fn explain_refusal(text: &str) -> String {
+    if text.starts_with(UNKNOWN_SUBCOMMAND) || text.starts_with("ERR wrong number of arguments") {
+        return format!("{text} (the node runs an older release: use the program of that release)");
+    }
+    text.to_owned()
 }
 
 /// The wait for a reply of the cluster, whose nodes may let a command wait for admission.

@@ -5,12 +5,7 @@
 //! number. That key shows the pause in `status`, tells a repetition where to continue, and lets a
 //! restore notice another one.
 
-use super::{
-    CopyCounts,
-    follow::scan_page,
-    pipeline::{Pipeline, UNKNOWN_SUBCOMMAND},
-    replicas::unexpected,
-};
+use super::{CopyCounts, follow::scan_page, pipeline::Pipeline, replicas::unexpected};
 use crate::{
     client::Reply,
     common::{out, printable::quoted, program_name},
@@ -19,9 +14,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures::future::try_join_all;
-use simpledynamo_data::{
-    entity::pause::RESTORE_KEY, operation::UNKNOWN_AT_COORDINATOR, value::database::Database,
-};
+use simpledynamo_data::{entity::pause::RESTORE_KEY, value::database::Database};
 use std::{io, mem, sync::atomic::Ordering::Relaxed};
 use tokio::time::{Instant, sleep_until};
 
@@ -100,13 +93,8 @@ impl<'a> EntityPause<'a> {
     ) -> Result<EntityPause<'a>, Failure> {
         let mut pipeline = Pipeline::connect(cluster, 0).await?;
         // The key is no entity, so this only proves that the pause can be ended.
-        let probe = pipeline.call(Database::ZERO, &[b"DYNAMO", b"RESUME", KEY, b"LOCAL"]).await;
-        probe.map_err(|why| match why.to_string() {
-            why if why.starts_with(UNKNOWN_SUBCOMMAND) => Failure::new(
-                "no node can pause entities: upgrade a node, or use the program of the nodes",
-            ),
-            why => Failure::new(format!("the cluster cannot pause entities: {why}")),
-        })?;
+        let probe = pipeline.call(Database::ZERO, &[b"DYNAMO", b"RESUME", KEY]).await;
+        probe.map_err(|why| Failure::new(format!("the cluster cannot pause entities: {why}")))?;
         let owner = getrandom::u64().map_err(io::Error::other)?;
         let earlier = pipeline.call(Database::ZERO, &[b"GET", KEY]).await?;
         let pending_writes_until =
@@ -193,26 +181,14 @@ async fn resume(
     keys: &[Bytes],
     counts: &CopyCounts,
 ) -> Result<(), Failure> {
-    let mut left = Vec::from_iter(keys);
-    for option in [None, Some(&b"LOCAL"[..])] {
-        let keys = mem::take(&mut left);
-        let commands = keys
-            .iter()
-            .map(|key| Vec::from_iter([&b"DYNAMO"[..], b"RESUME", key].into_iter().chain(option)));
-        let outcomes = pipeline.call_all(database, &Vec::from_iter(commands)).await?;
-        for (key, outcome) in keys.into_iter().zip(outcomes) {
-            match outcome.reply {
-                Reply::Integer(count) => {
-                    _ = counts.resumed.fetch_add(count.unsigned_abs(), Relaxed)
-                }
-                Reply::Error(why) if why == UNKNOWN_AT_COORDINATOR && option.is_none() => {
-                    left.push(key);
-                }
-                Reply::Error(why) => {
-                    return Err(Failure::new(format!("{} cannot be resumed: {why}", quoted(key))));
-                }
-                other => return Err(unexpected(&other)),
+    let commands = Vec::from_iter(keys.iter().map(|key| vec![&b"DYNAMO"[..], b"RESUME", key]));
+    for (key, outcome) in keys.iter().zip(pipeline.call_all(database, &commands).await?) {
+        match outcome.reply {
+            Reply::Integer(count) => _ = counts.resumed.fetch_add(count.unsigned_abs(), Relaxed),
+            Reply::Error(why) => {
+                return Err(Failure::new(format!("{} cannot be resumed: {why}", quoted(key))));
             }
+            other => return Err(unexpected(&other)),
         }
     }
     Ok(())
@@ -225,34 +201,13 @@ mod tests {
     use std::future::ready;
 
     #[tokio::test]
-    async fn a_pause_begins_only_if_some_node_can_end_it() {
-        let older = serve(|words| match words.join(" ").as_str() {
-            "DYNAMO RESUME @entities/restore LOCAL" => {
-                ready("-ERR unknown subcommand 'RESUME'\r\n")
-            }
-            _ => ready("+PONG\r\n"),
-        });
-        let older = older.await;
-        let newer = serve(|_| ready("+PONG\r\n")).await;
-        let mixed = cluster_of(&[older, newer]);
-        assert!(EntityPause::begin(&mixed, 1, RestorePhase::Filling).await.is_ok());
-        let old = cluster_of(&[older]);
-        let failure = EntityPause::begin(&old, 1, RestorePhase::Filling).await.err().unwrap();
-        assert!(failure.to_string().contains("upgrade a node"), "{failure}");
-    }
-
-    #[tokio::test]
-    async fn a_key_with_an_older_coordinator_is_resumed_at_the_newer_node() {
+    async fn a_pause_begins_only_if_the_cluster_can_end_it() {
         let node = serve(|words| match words.join(" ").as_str() {
-            "DYNAMO RESUME a/1" | "DYNAMO RESUME a/2 LOCAL" => ready(":1\r\n"),
-            "DYNAMO RESUME a/2" => ready("-ERR this node does not know the command\r\n"),
+            "DYNAMO RESUME @entities/restore" => ready("-ERR unknown subcommand 'RESUME'\r\n"),
             _ => ready("+PONG\r\n"),
         });
         let cluster = cluster_of(&[node.await]);
-        let mut pipeline = Pipeline::connect(&cluster, 0).await.unwrap();
-        let counts = CopyCounts::default();
-        let keys = ["a/1".into(), "a/2".into()];
-        resume(&mut pipeline, Database::ZERO, &keys, &counts).await.unwrap();
-        assert_eq!(counts.resumed.into_inner(), 2);
+        let failure = EntityPause::begin(&cluster, 1, RestorePhase::Filling).await.err().unwrap();
+        assert!(failure.to_string().contains("runs an older release"), "{failure}");
     }
 }

@@ -1,7 +1,8 @@
 //! A pipelined connection to the cluster, which repeats idempotent commands at the next node.
 
 use super::{
-    ATTEMPTS_MAX, BUSY_PATIENCE, REPLY_TIMEOUT, RETRY_DELAY, Servers, is_transient, reply_timeout,
+    ATTEMPTS_MAX, BUSY_PATIENCE, REPLY_TIMEOUT, RETRY_DELAY, connect_to_any, explain_refusal,
+    is_transient, reply_timeout,
 };
 use crate::{
     client::{
@@ -14,9 +15,6 @@ use crate::{
 use simpledynamo_data::value::database::Database;
 use std::{collections::VecDeque, io};
 use tokio::time::sleep;
-
-/// The start of the error with which an older node refuses a subcommand.
-pub(super) const UNKNOWN_SUBCOMMAND: &str = "ERR unknown subcommand";
 
 pub(super) struct Pipeline<'a> {
     cluster: &'a Cluster,
@@ -48,7 +46,7 @@ impl<'a> Pipeline<'a> {
         command: &[&[u8]],
     ) -> Result<Reply, Failure> {
         match self.call_all(database, &[command.to_vec()]).await?.pop().map(|it| it.reply) {
-            Some(Reply::Error(text)) => Err(Failure::new(text)),
+            Some(Reply::Error(text)) => Err(Failure::new(explain_refusal(&text))),
             reply => reply.ok_or_else(|| Failure::new("a node sent no reply")),
         }
     }
@@ -112,8 +110,7 @@ impl<'a> Pipeline<'a> {
         for _ in 0..left.len() {
             let reply = client.read_reply(limit).await?;
             let Some((command, outcome)) = left.pop_front() else { break };
-            let stays = matches!(&reply, Reply::Error(text)
-                if is_transient(text) || text.starts_with(UNKNOWN_SUBCOMMAND));
+            let stays = matches!(&reply, Reply::Error(text) if is_transient(text));
             outcome.reply = reply;
             left.extend(stays.then_some((command, outcome)));
         }
@@ -122,11 +119,10 @@ impl<'a> Pipeline<'a> {
 }
 
 async fn open(cluster: &Cluster, node: usize) -> Result<Client, Failure> {
-    let mut client = Servers::Cluster(cluster).connect(node).await?;
-    // An older node refuses this, and is concurrent anyway. After a time-out, a late reply would be
-    // mistaken for that of a key.
+    let mut client = connect_to_any(cluster, node).await?;
+    // A refusal only costs speed. After a time-out, a late reply would be mistaken for a key's.
     match client.call(&[b"DYNAMO", b"PIPELINE", b"CONCURRENT"], REPLY_TIMEOUT).await {
         Ok(_) => Ok(client),
-        Err(_) => Servers::Cluster(cluster).connect(node + 1).await,
+        Err(_) => connect_to_any(cluster, node + 1).await,
     }
 }

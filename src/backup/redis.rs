@@ -1,6 +1,9 @@
 //! Import from a running Redis or Valkey: authentication, and discovery of a cluster's primaries.
 
-use super::{CopyCounts, KeySender, REPLY_TIMEOUT, Servers, fetch_all};
+use super::{
+    CopyCounts, KeySender, REPLY_TIMEOUT,
+    scan::{connect, fetch_all},
+};
 use crate::{
     config::VALUE_BYTES_MAX,
     local::{
@@ -73,7 +76,7 @@ impl<'a> RedisServer<'a> {
 
     /// Sends one command on a new connection. An error reply is a failure.
     pub(super) async fn query(&self, command: &str) -> Result<Reply, Failure> {
-        let mut client = Servers::Redis(self).connect(0).await?;
+        let mut client = connect(self).await?;
         let args: Vec<&[u8]> = command.split(' ').map(str::as_bytes).collect();
         match client.call(&args, REPLY_TIMEOUT).await {
             Ok(Reply::Error(text)) if text.starts_with("NOAUTH") => Err(Failure::new(format!(
@@ -129,7 +132,7 @@ impl<'a> RedisServer<'a> {
             let why = format!("{self} is a replica that has no link to its primary");
             counts.leave_out("the primary's newest data", &why);
         }
-        fetch_all(&Servers::Redis(self), keys, counts).await.map(|()| libraries)
+        fetch_all(self, keys, counts).await.map(|()| libraries)
     }
 
     async fn fetch_cluster(&self, keys: &KeySender, counts: &CopyCounts) -> Result<(), Failure> {
@@ -146,7 +149,7 @@ impl<'a> RedisServer<'a> {
                 // Check first that the server is a cluster node: behind a tunnel, the address that
                 // the cluster announces may lead to an unrelated server.
                 primary.query_text("CLUSTER NODES").await?;
-                fetch_all(&Servers::Redis(&primary), keys, counts).await?;
+                fetch_all(&primary, keys, counts).await?;
                 primary.query_text("CLUSTER NODES").await
             };
             match fetched.await {

@@ -3,6 +3,7 @@
 use super::{ATTEMPTS_MAX, RETRY_DELAY, call_until_admitted, is_transient, reply_timeout};
 use crate::{
     client::{CONNECT_TIMEOUT, ring::connect_within},
+    common::printable::printable,
     config::{Cluster, Node},
     local::{
         client::{Client, Reply},
@@ -74,7 +75,11 @@ impl<'a> ReplicaClients<'a> {
 }
 
 pub(super) fn unexpected(reply: &Reply) -> Failure {
-    Failure::new(format!("unexpected reply from a node: {:.200}", format!("{reply:?}")))
+    let text = match reply {
+        Reply::Error(text) => super::explain_refusal(text),
+        other => format!("{other:?}"),
+    };
+    Failure::new(format!("unexpected reply from a node: {:.300}", printable(&text).to_string()))
 }
 
 #[cfg(test)]

@@ -1,16 +1,14 @@
-//! Key-by-key read of a Redis server or a cluster: one connection runs `SCAN`, several run `DUMP`.
+//! Key-by-key read of a Redis server: one connection runs `SCAN`, several run `DUMP`.
 //!
-//! Each value is read atomically, and from a cluster linearizably. If a connection breaks, its work
-//! is repeated on a new one, at another node if there is one.
+//! Each value is read atomically. If a connection breaks, its work is repeated on a new one.
 
 use super::{
-    ATTEMPTS_MAX, BATCH_KEYS, BUSY_PATIENCE, CopyCounts, DumpedKey, KeySender, REPLY_TIMEOUT,
-    RETRY_DELAY, call_until_admitted, database, redis::RedisServer,
+    ATTEMPTS_MAX, BATCH_KEYS, BUSY_PATIENCE, CopyCounts, KeySender, REPLY_TIMEOUT, RETRY_DELAY,
+    call_until_admitted, database, redis::RedisServer,
 };
 use crate::{
     client::busy::{Backoff, is_busy},
     common::plural::plural,
-    config::Cluster,
     local::{
         client::{Client, Reply},
         failure::Failure,
@@ -22,7 +20,7 @@ use simpledynamo_data::{rdb, value::database::Database};
 use std::{
     io,
     sync::atomic::Ordering::Relaxed,
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{SystemTime, UNIX_EPOCH},
 };
 use tokio::{
     sync::{Mutex, mpsc},
@@ -33,15 +31,8 @@ use tokio::{
 const FETCHERS: usize = 8;
 /// Limit on the total length of the key names in one batch.
 const NAMES_BYTES: usize = 64 * 1_024;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of reads of a key whose expiry keeps changing. The last read is used.
 const READS_MAX: u8 = 4;
-
-/// The servers to read from or write to. All of them serve the same keys.
-pub(crate) enum Servers<'a> {
-    Cluster(&'a Cluster),
-    Redis(&'a RedisServer<'a>),
-}
 
 /// A key, and how often it has been read.
 type PendingKey = (Bytes, u8);
@@ -118,78 +109,53 @@ fn unexpected(reply: &Reply) -> FetchEnd {
     FetchEnd::Failed(Failure::new(format!("unexpected reply from the server: {text}")))
 }
 
-impl Servers<'_> {
-    /// Connects to the first server that answers, starting at index `from`.
-    pub(crate) async fn connect(&self, from: usize) -> Result<Client, Failure> {
-        match self {
-            Servers::Cluster(cluster) => {
-                let mut why = String::new();
-                let password = cluster.password.as_ref().map(|password| password.0.as_str());
-                let nodes = cluster.nodes.len();
-                for node in cluster.nodes.iter().cycle().skip(from % nodes.max(1)).take(nodes) {
-                    match Client::connect_within(node, password, CONNECT_TIMEOUT).await {
-                        Ok(client) => return Ok(client),
-                        Err(error) => why = format!("{}: {error}", node.client),
-                    }
-                }
-                Err(Failure::new(format!("cannot connect to any node; {why}")))
-            }
-            Servers::Redis(server) => server
-                .connect()
-                .await
-                .map_err(|error| Failure::new(format!("cannot connect to {server}: {error}"))),
-        }
-    }
+pub(super) async fn connect(server: &RedisServer<'_>) -> Result<Client, Failure> {
+    let connected = server.connect().await;
+    connected.map_err(|error| Failure::new(format!("cannot connect to {server}: {error}")))
+}
 
-    /// Runs `work` on a connection. If the connection breaks, calls `work` again with a new one.
-    async fn with_retries(
-        &self,
-        from: usize,
-        mut work: impl AsyncFnMut(&mut Client) -> Result<(), FetchEnd>,
-    ) -> Result<(), Failure> {
-        let mut client = self.connect(from).await?;
-        let mut tries = 0;
-        loop {
-            match work(&mut client).await {
-                Ok(()) | Err(FetchEnd::QueueClosed) => return Ok(()),
-                Err(FetchEnd::Failed(failure)) => return Err(failure),
-                Err(FetchEnd::Broken(error)) if tries == ATTEMPTS_MAX => return Err(error.into()),
-                Err(FetchEnd::Broken(_)) => {
-                    tries += 1;
-                    sleep(RETRY_DELAY).await;
-                    client = self.connect(from + tries).await?;
-                }
-            }
+/// Runs `work` on a connection. If the connection breaks, calls `work` again with a new one.
+async fn with_retries(
+    server: &RedisServer<'_>,
+    mut work: impl AsyncFnMut(&mut Client) -> Result<(), FetchEnd>,
+) -> Result<(), Failure> {
+    let mut tries = 0;
+    loop {
+        match work(&mut connect(server).await?).await {
+            Ok(()) | Err(FetchEnd::QueueClosed) => return Ok(()),
+            Err(FetchEnd::Failed(failure)) => return Err(failure),
+            Err(FetchEnd::Broken(error)) if tries == ATTEMPTS_MAX => return Err(error.into()),
+            Err(FetchEnd::Broken(_)) => tries += 1,
         }
+        sleep(RETRY_DELAY).await;
     }
 }
 
 /// Sends every key to `keys`. Keys that cannot be read are reported through `counts`.
-pub(crate) async fn fetch_all(
-    servers: &Servers<'_>,
+pub(super) async fn fetch_all(
+    server: &RedisServer<'_>,
     keys: &KeySender,
     counts: &CopyCounts,
 ) -> Result<(), Failure> {
     let (names, to_fetch) = mpsc::channel(2 * FETCHERS);
     let to_fetch = Mutex::new(to_fetch);
-    let list = async move { list_all(servers, &names, counts).await };
-    let fetch = (0..FETCHERS).map(|index| fetch(servers, index, &to_fetch, keys, counts));
+    let list = async move { list_all(server, &names, counts).await };
+    let fetch = (0..FETCHERS).map(|_| fetch(server, &to_fetch, keys, counts));
     tokio::try_join!(list, try_join_all(fetch))?;
     Ok(())
 }
 
 async fn list_all(
-    servers: &Servers<'_>,
+    server: &RedisServer<'_>,
     names: &mpsc::Sender<PendingKeys>,
     counts: &CopyCounts,
 ) -> Result<(), Failure> {
     let mut found = None;
-    servers
-        .with_retries(0, async |client| {
-            found = Some(databases(client, counts).await?);
-            Ok(())
-        })
-        .await?;
+    with_retries(server, async |client| {
+        found = Some(databases(client, counts).await?);
+        Ok(())
+    })
+    .await?;
     for database in found.unwrap_or_default() {
         let mut cursor = b"0".to_vec();
         let list = async |client: &mut Client| {
@@ -205,7 +171,7 @@ async fn list_all(
                 cursor = next;
             }
         };
-        servers.with_retries(0, list).await?;
+        with_retries(server, list).await?;
     }
     Ok(())
 }
@@ -252,8 +218,7 @@ async fn page(client: &mut Client, cursor: &[u8]) -> Result<(Vec<u8>, Vec<Pendin
 
 /// Fetches the values of listed keys until the listing ends.
 async fn fetch(
-    servers: &Servers<'_>,
-    index: usize,
+    server: &RedisServer<'_>,
     to_fetch: &Mutex<mpsc::Receiver<PendingKeys>>,
     keys: &KeySender,
     counts: &CopyCounts,
@@ -261,7 +226,7 @@ async fn fetch(
     let mut current: Option<PendingKeys> = None;
     let work = async |client: &mut Client| {
         let mut selected = None;
-        let fetcher = Fetcher { servers, expiry: ExpiryCommand::of(client).await?, keys, counts };
+        let fetcher = Fetcher { expiry: ExpiryCommand::of(client).await?, keys, counts };
         loop {
             if current.is_none() {
                 current = to_fetch.lock().await.recv().await;
@@ -283,12 +248,11 @@ async fn fetch(
             current = None;
         }
     };
-    servers.with_retries(index, work).await
+    with_retries(server, work).await
 }
 
 /// Reads values and expiries on one connection.
 struct Fetcher<'a> {
-    servers: &'a Servers<'a>,
     expiry: ExpiryCommand,
     keys: &'a KeySender,
     counts: &'a CopyCounts,
@@ -345,8 +309,7 @@ impl Fetcher<'_> {
                 }
                 (DumpedExpiry::Gone, _) | (_, None) => {}
                 (DumpedExpiry::Stable(at) | DumpedExpiry::Changed(at), Some(dump)) => {
-                    let (dump, paged) = (dump.into(), None);
-                    if !self.put(DumpedKey { database, key, expires_at: at, dump, paged }).await {
+                    if !self.put(database, key, at, dump.into()).await {
                         return Err(FetchEnd::QueueClosed);
                     }
                 }
@@ -356,12 +319,14 @@ impl Fetcher<'_> {
     }
 
     /// Queues a dumped key. Returns false if the queue is closed.
-    async fn put(&self, dumped: DumpedKey) -> bool {
-        if let Servers::Cluster(_) = self.servers {
-            return self.keys.put(dumped).await;
-        }
+    async fn put(
+        &self,
+        database: Database,
+        key: Bytes,
+        expires_at: Option<u64>,
+        dump: Bytes,
+    ) -> bool {
         // Decoded here, so that the nodes need not know the source's format.
-        let DumpedKey { database, key, expires_at, dump, .. } = dumped;
         match rdb::restore(&dump) {
             Ok(content) => {
                 self.keys.put_content((database, key), expires_at, content, self.counts).await

@@ -2,8 +2,8 @@
 //! lowered token would be valid again.
 
 use super::{
-    ATTEMPTS_MAX, CopyCounts, DumpedKey, RETRY_DELAY, Servers, call_until_admitted, is_transient,
-    replicas::unexpected, reply_timeout,
+    ATTEMPTS_MAX, CopyCounts, DumpedKey, RETRY_DELAY, call_until_admitted, connect_to_any,
+    is_transient, replicas::unexpected, reply_timeout,
 };
 use crate::{
     client::{Client, Reply},
@@ -36,7 +36,7 @@ pub(super) fn token_of(dumped: &DumpedKey) -> Option<u64> {
 pub(crate) async fn has_only_tokens(cluster: &Cluster) -> Result<bool, Failure> {
     let is_token =
         |key: &Reply| matches!(key, Reply::Bulk(Some(key)) if is_token_key(Database::ZERO, key));
-    let mut client = Servers::Cluster(cluster).connect(0).await?;
+    let mut client = connect_to_any(cluster, 0).await?;
     let mut cursor = b"0".to_vec();
     loop {
         let scan: [&[u8]; 4] = [b"SCAN", &cursor, b"COUNT", b"500"];
@@ -64,7 +64,7 @@ pub(super) async fn raise_token(
 ) -> Result<(), Failure> {
     let mut why = String::new();
     for attempt in 0..ATTEMPTS_MAX {
-        let mut client = Servers::Cluster(cluster).connect(attempt).await?;
+        let mut client = connect_to_any(cluster, attempt).await?;
         why = match compare_and_set(&mut client, key, token, reply_timeout(cluster)).await {
             Ok(None) => {
                 counts.existing.fetch_add(1, Relaxed);

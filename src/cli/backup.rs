@@ -10,8 +10,8 @@ use super::{
 use crate::{
     backup::{
         BackupError, BackupInput, BackupScope, BackupSource, ClusterSnapshot, CopyCounts,
-        ExistingKeys, FileSummary, LockFile, RestorePhase, Servers, Throttle, call_until_admitted,
-        catalog, file::HEADER, has_only_tokens, page_queue, read_cluster, reply_timeout,
+        ExistingKeys, FileSummary, LockFile, RestorePhase, Throttle, call_until_admitted, catalog,
+        connect_to_any, file::HEADER, has_only_tokens, page_queue, read_cluster, reply_timeout,
         write_backup,
     },
     cli::client::Reply,
@@ -449,7 +449,7 @@ async fn restore_catalog(
 
 /// Returns 0 for a cluster that has only the fencing tokens of singletons.
 async fn count_keys(cluster: &Cluster) -> Result<i64, Failure> {
-    let mut client = Servers::Cluster(cluster).connect(0).await?;
+    let mut client = connect_to_any(cluster, 0).await?;
     let mut in_others = 0;
     let mut in_zero = 0;
     for database in Database::all() {

@@ -42,9 +42,7 @@ impl NodeLinks<'_> {
     fn round_trip(&self, peer: u32) -> String {
         let Some(page) = self.page.filter(|_| peer != self.id) else { return "-".to_owned() };
         match page.links.iter().find(|link| link.to == peer).and_then(|it| it.round_trip_micros) {
-            _ if page.heard.as_ref().is_some_and(|heard| !heard.contains(&peer)) => {
-                "silent".to_owned()
-            }
+            _ if !page.heard.contains(&peer) => "silent".to_owned(),
             Some(time) => format_time(time),
             None => "-".to_owned(),
         }
@@ -98,24 +96,13 @@ fn table(nodes: &[NodeLinks<'_>]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use crate::http::LinkRow;
 
     /// The page of node 1, which hears the nodes 2 and 3.
     fn page() -> StatusPage {
-        let link = |to: u32, time: Option<u64>| {
-            json!({
-                "to": to, "connected": true, "waiting_bytes": 0, "sent": {},
-                "round_trip_micros": time,
-            })
-        };
-        serde_json::from_value(json!({
-            "id": 1, "version": "", "phase": "serving", "level": true, "incarnation": 1,
-            "store": "", "rows": 0, "live": 0, "copied": 0, "in_flight": 0, "coordinators": 0,
-            "operations": 0, "refused": 0, "unknown": 0, "retries": 0, "hedges": 0, "dropped": 0,
-            "commits": 0, "committed": 0, "nodes": [], "heard": [2, 3],
-            "links": [link(2, Some(70_000)), link(3, Some(0)), link(4, None)],
-        }))
-        .unwrap()
+        let link = |to, round_trip_micros| LinkRow { to, round_trip_micros, ..LinkRow::default() };
+        let links = vec![link(2, Some(70_000)), link(3, Some(0)), link(4, None)];
+        StatusPage { id: 1, heard: vec![2, 3], links, ..StatusPage::default() }
     }
 
     fn lines(count: u32, zone: &str) -> Vec<String> {

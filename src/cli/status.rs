@@ -90,6 +90,8 @@ pub(super) struct PolledNode {
     share: f64,
     /// Why the node did not answer.
     pub(super) error: Option<String>,
+    #[serde(skip)]
+    failure: StatusAnswer<'static>,
     pub(super) status: Option<StatusPage>,
     /// The entity types that other nodes have and this one lacks.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -105,7 +107,7 @@ impl PolledNode {
     }
 
     pub(super) fn answer(&self) -> StatusAnswer<'_> {
-        StatusAnswer::of(self.state, self.error.as_deref(), self.status.as_ref())
+        self.status.as_ref().map_or(self.failure, StatusAnswer::Page)
     }
 
     /// Why the node is not yet serving and in sync; `None` if it is.
@@ -349,15 +351,16 @@ async fn poll_node(
     let is_paused = || holder(&paths.pid_file(node.id)).is_some_and(paused);
     let answer = limit.wait(node.id.0, is_paused, client::status(node, &cluster.passwords())).await;
     if let Ok(page) = &answer {
-        limit.note_answer(page.heard.as_deref().unwrap_or_default());
+        limit.note_answer(&page.heard);
     }
     let pid = holder(&paths.pid_file(node.id));
-    let state = match (&answer, pid) {
-        (Ok(page), _) => known_state(page.state()),
-        (Err(_), Some(pid)) if paused(pid) => "paused",
-        (Err(error), None) if error.kind() == io::ErrorKind::ConnectionRefused => "down",
-        (Err(_), _) => "no answer",
+    let failure = match (answer.as_ref().err().map(StatusAnswer::of_error), pid) {
+        (_, Some(pid)) if answer.is_err() && paused(pid) => StatusAnswer::Paused,
+        // A process that does not listen yet is not down.
+        (Some(StatusAnswer::Down), Some(_)) | (None, _) => StatusAnswer::Silent,
+        (Some(failure), _) => failure,
     };
+    let state = answer.as_ref().map_or(failure.failed_state(), |page| known_state(page.state()));
     let error = answer.as_ref().err().map(ToString::to_string);
     PolledNode {
         id: node.id.0,
@@ -369,6 +372,7 @@ async fn poll_node(
         zone: ring.node(node.id).map_or("", RingNode::zone_or_host).to_owned(),
         share: ring.share(node.id),
         error,
+        failure,
         status: answer.ok(),
         missing_entity_types: Vec::new(),
         entity_faults: None,
@@ -423,7 +427,7 @@ fn print_table(
             out::line(format!("{}: {}", node.id, printable(what)))?;
         }
         entity_faults::print_missing_types(node.id, &node.missing_entity_types)?;
-        for (message, lacking) in page.entities.iter().flat_map(|it| &it.unreadable) {
+        for (message, lacking) in &page.entities.unreadable {
             let cause = format!("could not handle {message}: its program lacks {lacking}");
             out::line(format!("{}: {}", node.id, entity_faults::shown(&cause)))?;
         }
@@ -537,9 +541,7 @@ pub(super) const LOAD_COLUMNS: [(&str, CellFormat); 12] = [
     ("P50", |page| format_micros(page.load.p50_micros)),
     ("P99", |page| format_micros(page.load.p99_micros)),
     ("FAILED/S", |page| format!("{:.0}", page.load.failures_per_second)),
-    ("WAITING", |page| {
-        page.admission.as_ref().map_or_else(|| "-".to_owned(), |it| it.waiting.to_string())
-    }),
+    ("WAITING", |page| page.admission.waiting.to_string()),
     ("IN FLIGHT", |page| page.in_flight.to_string()),
     ("QUEUE", |page| page.queued.to_string()),
     ("SYNC P50", |page| format_micros(page.load.sync_p50_micros)),

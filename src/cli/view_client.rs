@@ -45,7 +45,7 @@ impl<'a> ViewClient<'a> {
     ) -> Result<T, Failure> {
         let mut nodes = Vec::from_iter(&self.nodes);
         nodes.sort_by_key(|node| {
-            let entities = node.status.as_ref().and_then(|page| page.entities.as_ref());
+            let entities = node.status.as_ref().map(|page| &page.entities);
             (node.state != "serving", !entities.is_some_and(|it| it.types.contains_key(type_name)))
         });
         let passwords = self.cluster.passwords();

@@ -80,16 +80,13 @@ impl Backlogs {
         pages: impl Iterator<Item = &'a StatusPage> + Clone,
         replicas: usize,
     ) -> Backlogs {
-        Backlogs::sum(pages.map(|page| page.entities.as_ref()), replicas)
+        Backlogs::sum(pages.map(|page| &page.entities), replicas)
     }
 
-    fn sum<'a>(
-        nodes: impl Iterator<Item = Option<&'a EntityStatus>> + Clone,
-        replicas: usize,
-    ) -> Backlogs {
+    fn sum<'a>(nodes: impl Iterator<Item = &'a EntityStatus> + Clone, replicas: usize) -> Backlogs {
         let mut jobs = BTreeMap::<String, JobFigures>::new();
         let mut lags = BTreeMap::<_, SubscriberLag>::new();
-        for status in nodes.clone().flatten() {
+        for status in nodes.clone() {
             for (name, figures) in &status.job_figures {
                 jobs.entry(name.clone()).or_default().add(figures);
             }
@@ -104,7 +101,7 @@ impl Backlogs {
         let replicas = replicas.max(1) as u64;
         jobs.values_mut().for_each(|it| it.waiting = it.waiting.div_ceil(replicas));
         lags.values_mut().for_each(|it| it.subscribers = it.subscribers.div_ceil(replicas));
-        let workflows = run_counts::of_cluster(nodes.clone().flatten());
+        let workflows = run_counts::of_cluster(nodes.clone());
         let mut all = Backlogs {
             jobs,
             subscribers: lags.into_values().collect(),
@@ -113,13 +110,13 @@ impl Backlogs {
         };
         all.warnings = all.find_warnings(nodes.clone());
         all.warnings.extend(run_counts::warnings(&all.workflows));
-        all.warnings.extend(nodes.flatten().any(|status| status.paused).then(|| PAUSED.to_owned()));
+        all.warnings.extend(nodes.clone().any(|status| status.paused).then(|| PAUSED.to_owned()));
         all
     }
 
     fn find_warnings<'a>(
         &self,
-        nodes: impl Iterator<Item = Option<&'a EntityStatus>> + Clone,
+        nodes: impl Iterator<Item = &'a EntityStatus> + Clone,
     ) -> Vec<String> {
         let (missing, known) = names_without_worker(nodes.clone());
         let mut warnings = Vec::from_iter(missing.iter().map(|name| {
@@ -129,7 +126,7 @@ impl Backlogs {
                 Vec::from_iter(&known)
             )
         }));
-        let awaited = BTreeSet::from_iter(nodes.flatten().flat_map(|status| &status.awaited));
+        let awaited = BTreeSet::from_iter(nodes.flat_map(|status| &status.awaited));
         warnings.extend(awaited.into_iter().map(|message| {
             format!(
                 "stored messages of type {message:?} wait, and no running node can handle them; \
@@ -182,18 +179,15 @@ impl JobFigures {
 }
 
 /// Returns the names of waiting jobs for which no node has a function, and the names that some node
-/// has. Both are empty if an older node does not report its functions.
+/// has.
 fn names_without_worker<'a>(
-    nodes: impl Iterator<Item = Option<&'a EntityStatus>>,
+    nodes: impl Iterator<Item = &'a EntityStatus>,
 ) -> (BTreeSet<&'a str>, BTreeSet<&'a str>) {
     let mut waiting = BTreeSet::new();
     let mut known = BTreeSet::new();
     for status in nodes {
-        let Some(EntityStatus { jobs: Some(jobs), waiting: counts, .. }) = status else {
-            return Default::default();
-        };
-        known.extend(jobs.iter().map(String::as_str));
-        waiting.extend(counts.keys().filter_map(|name| name.strip_prefix("@job/")));
+        known.extend(status.jobs.iter().map(String::as_str));
+        waiting.extend(status.waiting.keys().filter_map(|name| name.strip_prefix("@job/")));
     }
     (&waiting - &known, known)
 }
@@ -259,13 +253,13 @@ mod tests {
     fn backlogs(jobs: &JobFigures, far_seconds: u64) -> Backlogs {
         let lag =
             SubscriberLag { subscribers: 2, messages: 800, far_seconds, ..Default::default() };
-        let entities = Some(EntityStatus {
-            jobs: Some(vec!["mail".to_owned()]),
+        let entities = EntityStatus {
+            jobs: vec!["mail".to_owned()],
             job_figures: [("mail".to_owned(), jobs.clone())].into(),
             subscriber_lags: vec![lag],
             ..EntityStatus::default()
-        });
-        Backlogs::sum([entities.as_ref(); 3].into_iter(), 3)
+        };
+        Backlogs::sum([&entities; 3].into_iter(), 3)
     }
 
     #[test]

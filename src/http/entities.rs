@@ -29,8 +29,8 @@ pub struct EntityStatus {
     pub types: BTreeMap<String, Vec<String>>,
     /// By type, the keys in this replica with a due message, timer or job.
     pub waiting: BTreeMap<String, u64>,
-    /// The jobs for which the node has functions. `None` for an older node.
-    pub jobs: Option<Vec<String>>,
+    /// The jobs for which the node has functions.
+    pub jobs: Vec<String>,
     /// 0 unless the node is a replica of the dead letters.
     pub dead_letters: u64,
     /// Message types in quarantine. 0 unless the node is a replica of their list.
@@ -67,7 +67,7 @@ impl EntityStatus {
             let messages = entity.messages.iter().map(|message| message.name.to_owned());
             (entity.name.to_owned(), messages.collect())
         });
-        let jobs = Some(state.node.metrics.job_names.lock().clone());
+        let jobs = state.node.metrics.job_names.lock().clone();
         let waiting = (state.node.waiting)();
         let subscriber_lags = state.node.metrics.subscriber_lags.lock().clone();
         let runs = read(&run_counts::key()).await;
@@ -135,8 +135,8 @@ impl EntityOverview {
     ) -> EntityOverview {
         let backlogs = Backlogs::of(pages.clone(), replicas);
         let mut all = EntityOverview { backlogs, ..EntityOverview::default() };
-        let reports = pages.filter_map(|page| Some((page, page.entities.as_ref()?)));
-        for (page, status) in reports.clone() {
+        for page in pages.clone() {
+            let status = &page.entities;
             for (name, messages) in &status.types {
                 let row = all.types.entry(name.clone()).or_default();
                 let load = page.load.entities.get(name).copied().unwrap_or_default();
@@ -156,7 +156,7 @@ impl EntityOverview {
             row.messages.dedup();
             row.nodes.sort_unstable();
             row.waiting = row.waiting.div_ceil(replicas.max(1) as u64);
-            for (page, _) in reports.clone() {
+            for page in pages.clone() {
                 if !row.nodes.is_empty() && !row.nodes.contains(&page.id) {
                     all.missing.entry(page.id).or_default().push(name.clone());
                 }

@@ -314,7 +314,7 @@ impl HttpState {
         });
         let store_damaged =
             ready::store_damaged(&damaged_stores(&self.settings.dir), &report.status);
-        let entities = Some(EntityStatus::read(self).await);
+        let entities = EntityStatus::read(self).await;
         let heard = self.heard_peers(&report.traffic);
         let votes = |peer: &u32| {
             let last = self.node.peers.of(NodeId(*peer));
@@ -322,7 +322,7 @@ impl HttpState {
         };
         let page = StatusPage {
             voting_peers: heard.iter().copied().filter(votes).collect(),
-            heard: Some(heard),
+            heard,
             ..page
         };
         let users_file = self.settings.users.file_error();
@@ -333,7 +333,7 @@ impl HttpState {
             caught_up_with_quorum: self.node.metrics.caught_up_with_quorum.get() > 0,
             settings: self.settings.start_settings.clone(),
             overloaded: admission.warning(),
-            admission: Some(admission),
+            admission,
             founding: founding.map(|id| format!("{id:016x}")),
             foreign_peers: foreign.iter().map(|peer| peer.0).collect(),
             groups: self.node.metrics.largest_groups.lock().iter().map(Into::into).collect(),
@@ -349,7 +349,7 @@ impl HttpState {
         })
     }
 
-    /// The connected peers whose status is not stale. A peer of version 0.1.0 sends no status.
+    /// The connected peers whose status is not stale. A new connection may have none yet.
     fn heard_peers(&self, traffic: &Traffic) -> Vec<u32> {
         let is_fresh = |peer: &NodeId| {
             self.node.peers.of(*peer).is_none_or(|it| it.heard.elapsed() < PEER_STATUS_AGE_MAX)

@@ -1,5 +1,5 @@
-//! The JSON of `/status`. It is a stable interface: fields may only be added. Fields with
-//! `#[serde(default)]` are missing in responses of older versions.
+//! The JSON of `/status`. It is a stable interface: fields may only be added. A field that the
+//! previous release lacks needs `#[serde(default)]`.
 
 use super::{ActorReplies, AdmissionReport, EntityStatus, RemoteActorRow, load::Load, ready};
 use serde::{Deserialize, Serialize};
@@ -11,12 +11,11 @@ use simpledynamo_protocol::ring::{NodeId, loss::ReplicaState};
 use std::{collections::BTreeMap, time::Duration};
 
 /// A node's status and its view of the cluster.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct StatusPage {
     pub id: u32,
     pub version: String,
     /// Whether the node's program was compiled without optimization.
-    #[serde(default)]
     pub unoptimized: bool,
     /// `starting`, `learning` (serves clients, does not vote yet) or `serving`.
     pub phase: String,
@@ -54,94 +53,62 @@ pub struct StatusPage {
     /// Every node as this one sees it, in ring order.
     pub nodes: Vec<MemberRow>,
     /// Whether the node has copied the writes it missed before it started or while last cut off.
-    #[serde(default)]
-    pub caught_up: Option<bool>,
+    pub caught_up: bool,
     /// Like `caught_up`, but a quorum suffices while the other replicas are silent, and a partition
     /// counts only if it left the node without a quorum.
-    #[serde(default)]
     pub caught_up_with_quorum: bool,
     /// Why the node is not ready; `None` if it is.
-    #[serde(default)]
     pub not_ready: Option<String>,
     /// Operations queued for the writer.
-    #[serde(default)]
     pub queued: u64,
-    #[serde(default)]
     pub queued_bytes: u64,
     /// Disk space used by the store.
-    #[serde(default)]
     pub disk_bytes: u64,
     /// Free disk space in bytes; 0 if unknown.
-    #[serde(default)]
     pub disk_free: u64,
     /// A warning if disk space is low.
-    #[serde(default)]
     pub disk_short: Option<String>,
     /// Whether the node refuses new values for lack of disk space.
-    #[serde(default)]
     pub disk_full: bool,
-    /// The peers that are connected and have recently reported their status. `None` for an older
-    /// node.
-    #[serde(default)]
-    pub heard: Option<Vec<u32>>,
+    /// The peers that are connected and have recently reported their status.
+    pub heard: Vec<u32>,
     /// The peers in `heard` that have answered one of the last two polls, and vote.
-    #[serde(default)]
     pub voting_peers: Vec<u32>,
     /// Warnings about mismatches with peers, such as clocks and limits.
-    #[serde(default)]
     pub differences: Vec<String>,
     /// A warning if the users file is invalid, or too large for the catalog.
-    #[serde(default)]
     pub users_file: Option<String>,
     /// A warning if the certificate expires soon or a renewal was rejected.
-    #[serde(default)]
     pub certificate: Option<String>,
     /// A warning if the node cannot copy its data back because too few other replicas vote.
-    #[serde(default)]
     pub learner_blocked: Option<String>,
     /// A warning while the node's directory holds a store that was renamed because it was damaged.
-    #[serde(default)]
     pub store_damaged: Option<String>,
     /// Pages of large collections copied from other replicas since the start.
-    #[serde(default)]
     pub copied_pages: u64,
     /// Keys of which the node may still lack pages.
-    #[serde(default)]
     pub incomplete_keys: u64,
-    #[serde(default)]
     pub load: Load,
-    #[serde(default)]
     pub links: Vec<LinkRow>,
-    /// The node's named zone, or else its host. `None` for an older node.
-    #[serde(default)]
+    /// The node's named zone, or else its host. `None` while its ring map lacks the node.
     pub zone: Option<String>,
-    /// `None` for an older node, whose entity types are unknown.
-    #[serde(default)]
-    pub entities: Option<EntityStatus>,
+    pub entities: EntityStatus,
     /// The epoch of the node's ring map.
-    #[serde(default)]
     pub ring_epoch: u64,
     /// The founding id as 16 hex digits. `None` until the node has one.
-    #[serde(default)]
     pub founding: Option<String>,
     /// The peers whose data directories are of another founding.
-    #[serde(default)]
     pub foreign_peers: Vec<u32>,
     /// A warning for each copy of its store that the node has kept after a peer's `accept-loss`.
-    #[serde(default)]
     pub stores_kept: Vec<String>,
     /// Whether the node has a set-aside store that `restore-store` has not read.
-    #[serde(default)]
     pub has_unrestored_store: bool,
     /// The largest key groups that the node stores.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<GroupRow>,
     /// A warning that says what is short, while the node is overloaded.
-    #[serde(default)]
     pub overloaded: Option<String>,
-    /// `None` for an older node.
-    #[serde(default)]
-    pub admission: Option<AdmissionReport>,
+    pub admission: AdmissionReport,
     /// The values in force of the settings that need a restart.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, String>,
@@ -166,7 +133,7 @@ impl From<&GroupSize> for GroupRow {
 }
 
 /// The outgoing link to one peer.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct LinkRow {
     pub to: u32,
     pub connected: bool,
@@ -174,9 +141,7 @@ pub struct LinkRow {
     pub waiting_bytes: u64,
     /// Messages sent since the start, by kind: `request`, `prepare`, `accept`, `read`, `other`.
     pub sent: BTreeMap<String, u64>,
-    /// The measured round trip, accurate to 1 ms. `None` while the peer is silent, and for an older
-    /// node.
-    #[serde(default)]
+    /// The measured round trip, accurate to 1 ms. `None` while the peer is silent.
     pub round_trip_micros: Option<u64>,
 }
 
@@ -207,7 +172,7 @@ impl StatusPage {
     /// `None` while the node is starting.
     pub(crate) fn replica_state(&self) -> Option<ReplicaState> {
         match self.phase.as_str() {
-            "serving" if self.caught_up.unwrap_or(self.level) => Some(ReplicaState::CaughtUp),
+            "serving" if self.caught_up => Some(ReplicaState::CaughtUp),
             "serving" => Some(ReplicaState::Copying),
             "learning" => Some(ReplicaState::Learning),
             _ => None,
@@ -307,8 +272,7 @@ impl StatusPage {
             commits: status.commits,
             committed: status.committed,
             nodes: table.nodes.iter().map(row).collect(),
-            caught_up: Some(status.caught_up),
-            caught_up_with_quorum: false,
+            caught_up: status.caught_up,
             not_ready: ready::not_ready_reason(status, (table.me, ring), without_vote),
             queued: traffic.queued,
             queued_bytes: traffic.queued_bytes,
@@ -316,27 +280,12 @@ impl StatusPage {
             disk_free: traffic.disk.usage.free,
             disk_short: ready::disk_short(&traffic.disk),
             disk_full: traffic.disk.headroom.is_short(),
-            heard: None,
-            voting_peers: Vec::new(),
             differences,
-            certificate: None,
-            users_file: None,
-            learner_blocked: None,
-            store_damaged: None,
             load,
-            entities: None,
             ring_epoch: ring.epoch(),
-            founding: None,
-            foreign_peers: Vec::new(),
-            stores_kept: Vec::new(),
-            has_unrestored_store: false,
-            groups: Vec::new(),
-            overloaded: None,
-            admission: None,
-            settings: BTreeMap::new(),
-            remote_actors: Vec::new(),
             links: traffic.links.iter().map(|it| link(it, round_trips.get(&it.peer))).collect(),
             zone: ring.node(table.me).map(|node| node.zone_or_host().to_owned()),
+            ..StatusPage::default()
         }
     }
 }

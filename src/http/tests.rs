@@ -187,16 +187,17 @@ async fn status_round_trips() {
 }
 
 #[actix::test]
-async fn a_status_of_an_older_version_is_understood() {
-    let (address, _stop) = site(Phase::Serving, None).await;
-    let (_, body) = fetch(address, "/status", "").await;
-    let mut page: serde_json::Value = serde_json::from_str(&body).unwrap();
-    let added = ["queued", "queued_bytes", "disk_bytes", "disk_free", "load", "links"];
-    for newer in added.into_iter().chain(["overloaded", "admission"]) {
-        page.as_object_mut().unwrap().remove(newer).unwrap();
-    }
-    let page: StatusPage = serde_json::from_value(page).unwrap();
-    assert_eq!((page.live, page.queued), (3, 0));
+async fn a_status_of_an_older_release_is_refused_with_its_version() {
+    let mut page = serde_json::to_value(StatusPage::default()).unwrap();
+    page["version"] = "0.6.0".into();
+    page.as_object_mut().unwrap().remove("caught_up_with_quorum").unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut node = crate::fake_server::cluster_of(&[([127, 0, 0, 1], 1).into()]).nodes[0];
+    node.http = listener.local_addr().unwrap().into();
+    let site = axum::Router::new().fallback(async move || page.to_string());
+    tokio::spawn(async { axum::serve(listener, site).await });
+    let error = client::status(&node, &[]).await.unwrap_err().to_string();
+    assert!(error.starts_with("it runs release 0.6.0; use the program"), "{error}");
 }
 
 async fn head_and_body(address: SocketAddr, path: &str) -> (String, String) {
@@ -484,12 +485,12 @@ async fn an_overloaded_node_says_so_and_stays_ready() {
         page.warnings().any(|it| it.starts_with("overloaded: insufficient capacity: ")),
         "{page:?}"
     );
-    assert_eq!((page.state(), page.admission.as_ref().unwrap().waiting), ("serving", 1));
+    assert_eq!((page.state(), page.admission.waiting), ("serving", 1));
     assert_eq!(fetch(address, "/ready", "").await, (200, "ready\n".into()));
     let survivor = StatusPage { caught_up_with_quorum: true, ..page.clone() };
     assert!(survivor.unfit_for_clients().is_none() && survivor.out_of_sync().is_some());
     assert!(StatusPage { phase: "learning".into(), ..survivor }.unfit_for_clients().is_some());
-    assert_eq!(StatusPage { caught_up: Some(true), ..page }.out_of_sync(), None);
+    assert_eq!(StatusPage { caught_up: true, ..page }.out_of_sync(), None);
     let (_, metrics) = fetch(address, "/metrics", "").await;
     for sample in [
         "dynamo_overloaded{cause=\"capacity\"} 1\n",

@@ -174,15 +174,6 @@ fn many_small_paged_keys_need_no_request_each() {
         from.clone_from(&reply[0]);
     }
     assert!(counts.iter().sum::<usize>() == 60 && counts.iter().all(|count| *count < 40));
-
-    // An older client would leave a listed key out, so it gets an error.
-    client.fill("RPUSH large", ELEMENTS, element);
-    (0..60).for_each(|key| client.ok(&format!("DEL small{key}")));
-    let mut from = "0".to_owned();
-    while from.parse::<u64>().is_ok() {
-        from = client.lines(&format!("DYNAMO DUMP {from} {}", u64::MAX)).remove(0);
-    }
-    assert!(from.contains("cannot read the large key 'large': upgrade"), "{from}");
 }
 
 #[test]

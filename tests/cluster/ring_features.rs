@@ -5,7 +5,6 @@ use crate::{
     support::{LocalNodes, RespConnection, free_ports, until},
 };
 use nix::sys::signal::Signal;
-use simpledynamo_protocol::backup::SnapshotRequest;
 use std::{collections::BTreeSet, fs, thread};
 
 const FOUNDERS: [&str; 3] = ["1", "2", "3"];
@@ -156,9 +155,6 @@ fn features_keep_working_while_the_ring_grows_and_shrinks() {
         let kill = format!("CLIENT KILL ID {}", &client.ask("CLIENT ID")[1..]);
         nodes.connect("2").ask(&kill) == ":1" && client.receive().is_err()
     });
-    let old_backup = postcard::to_vec(&SnapshotRequest::Take(Vec::new())).unwrap();
-    let refusal = nodes.connect("1").call(&[b"DYNAMO", b"SNAPSHOT", &old_backup]);
-    assert!(String::from_utf8_lossy(&refusal[0]).contains("too old"));
     check_revocation(&nodes, "1", "4");
 
     let mut sentinel_client = nodes.connect("2");

@@ -21,7 +21,9 @@ mod wire;
 pub(super) use target::scan_page;
 pub(crate) use unfinished::{UnfinishedImport, end_import, finish_without_source};
 
-use super::{Servers, call_until_admitted, compare::compare, redis::RedisServer, reply_timeout};
+use super::{
+    call_until_admitted, compare::compare, connect_to_any, redis::RedisServer, reply_timeout,
+};
 use crate::{
     client::Reply,
     common::{out, plural::plural},
@@ -79,7 +81,7 @@ fn say(text: &str) -> io::Result<()> {
 /// Fails during a live import, whose resumption could delete the keys of another import. The caller's
 /// own requests report a cluster that does not answer.
 pub(crate) async fn check_not_in_progress(cluster: &Cluster) -> Result<(), Failure> {
-    if let Ok(mut client) = Servers::Cluster(cluster).connect(0).await
+    if let Ok(mut client) = connect_to_any(cluster, 0).await
         && let Ok(Reply::Bulk(Some(value))) =
             call_until_admitted(&mut client, &[b"GET", CHECKPOINT_KEY], reply_timeout(cluster))
                 .await

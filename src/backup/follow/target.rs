@@ -10,8 +10,8 @@ use super::{
 };
 use crate::{
     backup::{
-        RETRY_DELAY, Servers, database, is_transient, replicas::unexpected, tokens::is_token_key,
-        visit::visit_cluster,
+        RETRY_DELAY, connect_to_any, database, explain_refusal, is_transient, replicas::unexpected,
+        tokens::is_token_key, visit::visit_cluster,
     },
     client::{
         Client, Reply,
@@ -71,7 +71,7 @@ impl From<TargetError> for Failure {
 fn checked(reply: Reply) -> Result<Reply, TargetError> {
     match reply {
         Reply::Error(text) if is_transient(&text) => Err(io::Error::other(text).into()),
-        Reply::Error(text) => Err(TargetError::Refused(text)),
+        Reply::Error(text) => Err(TargetError::Refused(explain_refusal(&text))),
         other => Ok(other),
     }
 }
@@ -128,7 +128,7 @@ impl<'a> Target<'a> {
     pub(super) async fn connect(cluster: &'a Cluster) -> Result<Target<'a>, Failure> {
         Ok(Target {
             cluster,
-            client: Some(Servers::Cluster(cluster).connect(0).await?),
+            client: Some(connect_to_any(cluster, 0).await?),
             batch_commands: BATCH_COMMANDS_MIN,
             node: 0,
             owner: getrandom::u64().map_err(io::Error::other)?,
@@ -334,12 +334,7 @@ impl<'a> Target<'a> {
                 _ => return Err(TargetError::Fenced),
             }
             // Not pipelined: after a refusal, the commands would run outside a transaction.
-            match client.call(&[b"DYNAMO", b"MULTI"], limit).await? {
-                Reply::Error(text) if text.starts_with("ERR unknown subcommand") => {
-                    return Err(TargetError::Refused("upgrade all nodes for --follow".into()));
-                }
-                other => checked(other)?,
-            };
+            checked(client.call(&[b"DYNAMO", b"MULTI"], limit).await?)?;
             pipeline(client, commands, limit).await?;
             checked(client.call(replace, limit).await?)?;
             was_sent = true;
@@ -364,7 +359,7 @@ impl<'a> Target<'a> {
         loop {
             let connected = match self.client.take() {
                 Some(client) => Ok(client),
-                None => Servers::Cluster(self.cluster).connect(self.node).await,
+                None => connect_to_any(self.cluster, self.node).await,
             };
             let error = match connected {
                 Ok(mut client) => match attempt(&mut client, limit).await {

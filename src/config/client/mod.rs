@@ -121,8 +121,8 @@ impl Client {
         self.stream
     }
 
-    /// Authenticates as the cluster's own user. Older nodes lack that user and take just the
-    /// password.
+    /// Authenticates as the cluster's own user, or else as `default`, whose password may come from
+    /// the users file.
     async fn log_in(&mut self, password: &[u8]) -> io::Result<()> {
         if self.expect(&[b"AUTH", &CLUSTER_USER, password], "OK").await.is_ok() {
             return Ok(());

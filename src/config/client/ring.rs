@@ -250,14 +250,13 @@ async fn fetch_map(cluster: &Cluster, node: &Node, limit: Duration) -> io::Resul
     let ring = match client.call(&[b"DYNAMO", b"RING", b"MAP"], limit).await? {
         Reply::Bulk(Some(bytes)) => Ring::decode(&bytes)
             .ok_or_else(|| unsupported("it runs a newer version; upgrade this program")),
-        Reply::Error(text) if text.starts_with("ERR wrong number") => Err(unsupported(
-            "it runs an older version, which cannot change the ring; upgrade it first",
-        )),
+        Reply::Error(text) if text.starts_with("ERR wrong number") => {
+            Err(unsupported("it runs an older release; use the program of that release"))
+        }
         other => Err(unexpected(other)),
     }?;
     let founding = match client.call(&[b"DYNAMO", b"RING", b"FOUNDING"], limit).await? {
         Reply::Bulk(Some(hex)) => u64::from_str_radix(&String::from_utf8_lossy(&hex), 16).ok(),
-        // An earlier release answers with an error.
         _ => None,
     };
     Ok(MapAnswer { ring, founding, is_starting: client.was_loading })

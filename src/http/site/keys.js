@@ -23,7 +23,6 @@ function stored(record) {
     ["Expires", record.expires_at === null ? "never" : new Date(record.expires_at).toISOString()],
     ["Size", record.deleted ? "–" : `${size(record.bytes)}${cut}`],
   ];
-  // Older nodes report neither the type nor the elements.
   if (record.type && !record.deleted) pairs.push(["Type", record.type]);
   if (Number.isInteger(record.elements)) pairs.push(["Elements", number(record.elements)]);
   if (record.entity) {

@@ -18,6 +18,7 @@ use outage::Outage;
 use serde::Serialize;
 use simpledynamo_actors::settings::{Replication, address::Address};
 use simpledynamo_protocol::ring::{NodeId, Ring};
+use std::io;
 
 /// The settings that decide how many failures a cluster survives.
 #[derive(Clone, Debug)]
@@ -55,16 +56,25 @@ pub(crate) enum StatusAnswer<'a> {
 }
 
 impl<'a> StatusAnswer<'a> {
-    /// Classifies a poll by the node's displayed state, and by its error or else its page.
-    pub(crate) fn of(state: &str, error: Option<&str>, page: Option<&'a StatusPage>) -> Self {
-        match (state, error, page) {
-            (_, None, Some(page)) => StatusAnswer::Page(page),
-            ("down", ..) => StatusAnswer::Down,
-            ("paused", ..) => StatusAnswer::Paused,
-            (_, Some(error), _) if error.contains(" 401 ") || error.contains(" 403 ") => {
-                StatusAnswer::WrongPassword
+    /// Classifies a poll that has failed.
+    pub(crate) fn of_error(error: &io::Error) -> StatusAnswer<'static> {
+        if error.kind() == io::ErrorKind::ConnectionRefused {
+            StatusAnswer::Down
+        } else if super::client::is_access_denied(error) {
+            StatusAnswer::WrongPassword
+        } else {
+            StatusAnswer::Silent
+        }
+    }
+
+    /// The state that `status` and the web page show for a node without a status.
+    pub(crate) fn failed_state(self) -> &'static str {
+        match self {
+            StatusAnswer::Down => "down",
+            StatusAnswer::Paused => "paused",
+            StatusAnswer::Page(_) | StatusAnswer::Silent | StatusAnswer::WrongPassword => {
+                "no answer"
             }
-            _ => StatusAnswer::Silent,
         }
     }
 
@@ -171,14 +181,13 @@ impl Witness<'_> {
 
     /// Whether this node gets status reports from `peer`. True if that is unknown.
     fn hears(&self, peer: NodeId) -> bool {
-        let heard = self.page.and_then(|page| page.heard.as_ref());
-        peer == self.id || heard.is_none_or(|heard| heard.contains(&peer.0))
+        peer == self.id || self.page.is_none_or(|page| page.heard.contains(&peer.0))
     }
 }
 
 fn condition(rules: &QuorumRules, page: &StatusPage) -> NodeCondition {
     // With quorums, a node that has caught up is as good as one in sync: any write may miss a node.
-    let has_caught_up = rules.replication == Replication::Quorum && page.caught_up == Some(true);
+    let has_caught_up = rules.replication == Replication::Quorum && page.caught_up;
     match page.phase.as_str() {
         "serving" if page.level || has_caught_up => NodeCondition::Voting,
         "serving" => NodeCondition::CatchingUp,

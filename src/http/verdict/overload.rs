@@ -12,7 +12,7 @@ fn select<'a>(
     nodes: &[Witness<'a>],
     test: impl Fn(&AdmissionReport) -> bool,
 ) -> (Vec<NodeId>, Vec<&'a AdmissionReport>) {
-    let reports = nodes.iter().filter_map(|node| Some((node.id, node.page?.admission.as_ref()?)));
+    let reports = nodes.iter().filter_map(|node| Some((node.id, &node.page?.admission)));
     reports.filter(|(_, report)| test(report)).unzip()
 }
 

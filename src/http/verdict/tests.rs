@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::http::{AdmissionReport, EntityStatus};
-use serde_json::json;
 use std::collections::BTreeMap;
 
 /// In ring order: 5562 (33.3 %), 5556 (3.5 %), 5554 (7.5 %), 5558 (46.9 %), 5560 (8.8 %).
@@ -19,16 +18,20 @@ struct Scene {
 impl Scene {
     fn new(ids: &[u32], replicas: usize, replication: Replication) -> Scene {
         let page = |id: &u32| {
-            let heard: Vec<_> = ids.iter().filter(|peer| *peer != id).collect();
-            let page = json!({
-                "id": id, "version": "", "phase": "serving", "level": true, "caught_up": true,
-                "incarnation": 1, "store": "", "rows": 30, "live": 30, "copied": 0, "in_flight": 0,
-                "coordinators": 0, "operations": 0, "refused": 0, "unknown": 0, "retries": 0,
-                "hedges": 0, "dropped": 0, "commits": 0, "committed": 0, "nodes": [],
-                "heard": heard, "voting_peers": heard,
-                "disk_bytes": 1 << 20, "load": {"operations_per_second": 2.0},
-            });
-            (*id, serde_json::from_value(page).unwrap())
+            let heard: Vec<_> = ids.iter().copied().filter(|peer| peer != id).collect();
+            let mut page = StatusPage {
+                id: *id,
+                phase: "serving".to_owned(),
+                level: true,
+                caught_up: true,
+                live: 30,
+                voting_peers: heard.clone(),
+                heard,
+                disk_bytes: 1 << 20,
+                ..StatusPage::default()
+            };
+            page.load.operations_per_second = 2.0;
+            (*id, page)
         };
         let (ring, quorum) =
             (Ring::new(ids.iter().copied().map(NodeId), replicas), replicas / 2 + 1);
@@ -56,8 +59,7 @@ impl Scene {
     }
 
     fn unheard(mut self, id: u32) -> Scene {
-        let lists = self.pages.values_mut().filter_map(|page| page.heard.as_mut());
-        lists.for_each(|heard| heard.retain(|peer| *peer != id));
+        self.pages.values_mut().for_each(|page| page.heard.retain(|peer| *peer != id));
         self.pages.values_mut().for_each(|page| page.voting_peers.retain(|peer| *peer != id));
         self
     }
@@ -112,7 +114,7 @@ fn a_healthy_cluster_counts_each_key_once() {
 fn dead_letters_and_the_quarantine_are_a_next_step_of_a_healthy_cluster() {
     let with = |dead_letters, quarantined| {
         let entities = EntityStatus { dead_letters, quarantined, ..EntityStatus::default() };
-        Scene::quorum(&FIVE).with(5558, |page| page.entities = Some(entities))
+        Scene::quorum(&FIVE).with(5558, |page| page.entities = entities)
     };
     with(2, 1).says("healthy: ", "retry or drop the 2 dead letters with `dynamo dead-letters`");
     with(0, 1).says("healthy: ", "fix the 1 message type in quarantine, see `dynamo entities`");
@@ -213,7 +215,7 @@ fn a_full_disk_stops_a_chain_and_two_stop_a_quorum() {
 
 #[test]
 fn a_chain_depends_on_its_last_member_in_sync() {
-    let lag = |page: &mut StatusPage| (page.level, page.caught_up) = (false, Some(false));
+    let lag = |page: &mut StatusPage| (page.level, page.caught_up) = (false, false);
     let lagging = |replication| Scene::new(&[1, 2, 3], 3, replication).with(2, lag).with(3, lag);
     let start = "degraded: nodes 2 and 3 are catching up; one more failure";
     lagging(Replication::Quorum).says(&format!("{start} would stop nothing"), "wait");
@@ -222,7 +224,7 @@ fn a_chain_depends_on_its_last_member_in_sync() {
 
 #[test]
 fn the_peers_reports_tell_a_partition_from_an_unreachable_http_port() {
-    let isolate = |scene: Scene, id| scene.unheard(id).with(id, |it| it.heard = Some(Vec::new()));
+    let isolate = |scene: Scene, id| scene.unheard(id).with(id, |it| it.heard.clear());
     let scene = isolate(Scene::quorum(&[1, 2, 3]), 2);
     scene
         .says("degraded: node 2 is cut off from peers; one more failure (1 or 3) would", "if this");
@@ -240,14 +242,6 @@ fn the_peers_reports_tell_a_partition_from_an_unreachable_http_port() {
 }
 
 #[test]
-fn older_nodes_report_no_peers() {
-    let scene =
-        Scene::quorum(&[1, 2, 3]).with(1, |page| (page.heard, page.caught_up) = (None, None));
-    scene.says("healthy: ", "nothing");
-    scene.down(2).says("degraded: node 2 is down", "run");
-}
-
-#[test]
 fn a_wrong_password_is_no_outage() {
     let scene = Scene::quorum(&[1, 2, 3]).down(1);
     let scene =
@@ -256,12 +250,12 @@ fn a_wrong_password_is_no_outage() {
 }
 
 fn lack_capacity(page: &mut StatusPage) {
-    page.admission = Some(AdmissionReport {
+    page.admission = AdmissionReport {
         lacks_capacity: true,
         waiting: 600,
         longest_wait_micros: 400_000 * u64::from(page.id),
         ..AdmissionReport::default()
-    });
+    };
 }
 
 #[test]
@@ -291,7 +285,7 @@ fn a_backlog_is_named_with_its_node_and_the_write_limit() {
         move |page: &mut StatusPage| {
             let behind = behind.iter().map(ToString::to_string).collect();
             let write_limit = Some(400);
-            page.admission = Some(AdmissionReport { behind, write_limit, ..Default::default() });
+            page.admission = AdmissionReport { behind, write_limit, ..Default::default() };
         }
     };
     let scene = Scene::quorum(&[1, 2, 3]).with(1, limit(&[]));

@@ -139,7 +139,7 @@ pub(super) fn precaution(
     if totals.warnings > 0 {
         return Some(format!("read the {} below", plural(totals.warnings, "warning")));
     }
-    let reports = || nodes.iter().filter_map(|node| node.page?.entities.as_ref());
+    let reports = || nodes.iter().filter_map(|node| Some(&node.page?.entities));
     if let Some(count @ 1..) = reports().map(|it| it.dead_letters).max() {
         let letters = plural(count, "dead letter");
         return Some(format!("retry or drop the {letters} with `{}`", command("dead-letters")));

@@ -76,16 +76,13 @@ struct RecordView {
     bytes: usize,
     /// The start of the value, in hex. Empty for a paged collection.
     value: String,
-    /// The name that `TYPE` returns. Older nodes omit it, and the next two fields.
-    #[serde(default, rename = "type")]
+    /// The name that `TYPE` returns.
+    #[serde(rename = "type")]
     kind: Option<String>,
     /// Set if the value is a collection.
-    #[serde(default)]
     elements: Option<usize>,
-    #[serde(default)]
     paged: bool,
-    /// Set if the value is an entity. Older nodes omit it.
-    #[serde(default)]
+    /// Set if the value is an entity.
     entity: Option<EntityView>,
 }
 

@@ -169,6 +169,7 @@ struct TrackedNode {
     state: String,
     since: Instant,
     error: Option<String>,
+    failure: Option<StatusAnswer<'static>>,
     took: Option<Duration>,
     status: Option<StatusPage>,
     polling: bool,
@@ -229,6 +230,7 @@ fn all_nodes(state: &HttpState, ring: &Ring, mut known: Vec<TrackedNode>) -> Vec
             state: "unknown".to_owned(),
             since: Instant::now(),
             error: None,
+            failure: None,
             took: None,
             status: None,
             polling: false,
@@ -283,10 +285,10 @@ impl TrackedNode {
     /// Applies a poll result. Returns whether the node's state changed.
     fn take(&mut self, took: Duration, answer: io::Result<StatusPage>) -> bool {
         self.polling = false;
+        self.failure = answer.as_ref().err().map(StatusAnswer::of_error);
         let state = match &answer {
             Ok(page) => page.state(),
-            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => "down",
-            Err(_) => "no answer",
+            Err(error) => StatusAnswer::of_error(error).failed_state(),
         };
         let changed = self.state != state;
         if changed {
@@ -307,9 +309,8 @@ impl TrackedNode {
 
     /// The result of the last poll; `None` before the first.
     fn answer(&self) -> Option<(Node, StatusAnswer<'_>)> {
-        let (error, page) = (self.error.as_deref(), self.status.as_ref());
-        let answer = StatusAnswer::of(&self.state, error, page);
-        (error.is_some() || page.is_some()).then_some((self.node, answer))
+        let answer = self.failure.or(self.status.as_ref().map(StatusAnswer::Page))?;
+        Some((self.node, answer))
     }
 
     fn view(&self) -> NodeView<'_> {

@@ -18,7 +18,7 @@ use simpledynamo_data::{
     value::{Datum, Key, database::Database},
 };
 use simpledynamo_protocol::{
-    backup::{RING_MAPS, SnapshotRequest},
+    backup::SnapshotRequest,
     pages::{PageError, PageName, schedule::PIN_EVERY},
     transaction::{KeyReads, page_failure},
 };
@@ -26,8 +26,6 @@ use std::{rc::Rc, time::Duration};
 
 /// The size of the largest paged collection that `DUMP` encodes. That blocks the node's thread.
 const INLINE_BYTES: usize = 256 * 1024;
-/// The same for an older client, which cannot read a collection in any other way.
-const OLD_CLIENT_INLINE_BYTES: usize = 2 * 1024 * 1024;
 /// How often `DUMP` fetches missing pages of one key. Each fetch yields one level of its trees.
 const FETCHES_MAX: usize = 8;
 /// A reply to `DUMP` ends once its paged collections have this size.
@@ -43,13 +41,6 @@ pub(super) fn snapshot(call: &mut Call<'_>) -> Result<Action, Failure> {
     }
     let request = SnapshotRequest::decode(&call.args.get(2..).unwrap_or_default().concat())
         .ok_or("ERR invalid snapshot request: this subcommand is only for `dynamo backup`")?;
-    let is_outdated =
-        matches!(&request, SnapshotRequest::Take(nodes) if !nodes.contains(&RING_MAPS));
-    if is_outdated && !call.shared.ring().is_classic() {
-        return Err(
-            "ERR this `dynamo backup` is too old to read the cluster's ring map: upgrade it".into(),
-        );
-    }
     let shared = Rc::clone(call.shared);
     Ok(task(async move {
         let reply = shared.node.snapshots.send(AskSnapshot(request)).await;
@@ -62,22 +53,22 @@ fn number(raw: &Bytes) -> Option<u64> {
     std::str::from_utf8(raw).ok()?.parse().ok()
 }
 
-/// Replies with the next position (nil at the end), the number of keys, and the keys in RDB format.
-/// With `PAGED`, a fourth part lists the stored names of the keys that the client must read itself.
+/// Replies with the next position (nil at the end), the number of keys, the keys in RDB format, and
+/// the stored names of the keys that the client must read itself.
 pub(super) fn dump(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let (from, to, lists_large) = match call.args {
-        [_, _, from, to] => (from, to, false),
-        [_, _, from, to, option] if args::is(option, "PAGED") => (from, to, true),
-        _ => return Err(call.wrong_arguments()),
-    };
+    let [_, _, from, to, option] = call.args else { return Err(call.wrong_arguments()) };
+    // With this word, the client confirms that it reads the named keys.
+    if !args::is(option, "PAGED") {
+        return Err(args::SYNTAX.into());
+    }
     let position =
         |raw| number(raw).ok_or("ERR a position must be a number from 0 to 18446744073709551615");
     let request = ExportKeys { from: position(from)?, to: position(to)? };
     let shared = Rc::clone(call.shared);
-    Ok(task(async move { export(&shared, request, lists_large).await }))
+    Ok(task(async move { export(&shared, request).await }))
 }
 
-async fn export(shared: &Shared, request: ExportKeys, lists_large: bool) -> Result<Frame, Failure> {
+async fn export(shared: &Shared, request: ExportKeys) -> Result<Frame, Failure> {
     let page = shared.node.chosen.send(request).await.map_err(|_| errors::STOPPING)?;
     let page = page.map_err(|reason| errors::not_applied(None, reason))?;
     let ExportPage { chosen, needs_quorum_read, mut next } = page;
@@ -86,7 +77,6 @@ async fn export(shared: &Shared, request: ExportKeys, lists_large: bool) -> Resu
     keys.sort_by_cached_key(|(key, _)| key.prefix());
     let (mut found, mut large) = (FragmentWriter::default(), Vec::new());
     let (mut reads, mut paged_bytes) = (KeyReads::new(), 0);
-    let inline_bytes = if lists_large { INLINE_BYTES } else { OLD_CLIENT_INLINE_BYTES };
     let mut rest = keys.as_slice();
     while let [(key, chosen), following @ ..] = rest {
         if chosen.is_none() && !reads.contains_key(key) {
@@ -98,12 +88,10 @@ async fn export(shared: &Shared, request: ExportKeys, lists_large: bool) -> Resu
             || reads.get(key)?.0.as_ref().filter(|datum| !datum.expired(shared.clock.wall()));
         if let Some(datum) = chosen.as_ref().or_else(read) {
             let bytes = datum.paged_bytes_max();
-            if bytes <= inline_bytes && encode(shared, key, datum, &mut found).await? {
+            if bytes <= INLINE_BYTES && encode(shared, key, datum, &mut found).await? {
                 paged_bytes += bytes;
-            } else if lists_large {
-                large.push(Frame::bulk(&key[..]));
             } else {
-                return Err(needs_newer_client(key));
+                large.push(Frame::bulk(&key[..]));
             }
         }
         rest = following;
@@ -117,15 +105,7 @@ async fn export(shared: &Shared, request: ExportKeys, lists_large: bool) -> Resu
     }
     let (bytes, keys) = found.end();
     let next = next.map_or(Frame::Nil, |next| Frame::text(next.to_string()));
-    let mut parts = vec![next, Frame::count(keys), Frame::Bulk(bytes.into())];
-    parts.extend(lists_large.then_some(Frame::Array(large)));
-    Ok(Frame::Array(parts))
-}
-
-fn needs_newer_client(key: &Key) -> Failure {
-    let name = Key::from(Database::of(key).1);
-    format!("ERR this version of `dynamo backup` cannot read the large key '{name}': upgrade it")
-        .into()
+    Ok(Frame::Array(vec![next, Frame::count(keys), Frame::Bulk(bytes.into()), Frame::Array(large)]))
 }
 
 /// Appends a key to `found`. Returns false if its pages could not be read under this root.

@@ -47,7 +47,7 @@ const SUBCOMMANDS: &[Spec] = &[
         "1.0.0",
         "Returns every key and value of the database.",
     ),
-    spec::query("dynamo|dump", -4, dump::dump).flags(&["readonly"]).about(
+    spec::query("dynamo|dump", 5, dump::dump).flags(&["readonly"]).about(
         GROUP,
         "1.0.0",
         "Dumps the keys between two ring positions.",
@@ -163,7 +163,7 @@ fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
             "LOCAL: every live key and value of the database that this node stores",
             "LOCAL <key>: value, version and ballot stored on this node, without a quorum read",
             "ALL: every key and value of the database, each by a quorum read, not a snapshot",
-            "DUMP <from> <to> [PAGED]: the keys of all databases between two ring positions, in RDB format, for backups",
+            "DUMP <from> <to> PAGED: the keys of all databases between two ring positions, in RDB format, for backups",
             "ROOT <key> <db>, PAGES <key> <db> <age> <names>: read a large collection, for backups",
             "SNAPSHOT <request> ...: takes, reads or releases a snapshot of the cluster, for backups",
             "LOAD <key> <step> [<arg> ...]: stores a large collection atomically, for restores and imports",
@@ -186,7 +186,7 @@ fn help(_: &mut Call<'_>) -> Result<Action, Failure> {
             "INSPECT <key>: an entity's encoded state, timers and outgoing messages, for dynamo entities show",
             "PUBLISH <key> <retention> <json>, MESSAGES <key> <position>: writes and reads a topic, for programs",
             "RETRY <id>: returns a dead letter to its sender for further tries",
-            "RESUME <key> [LOCAL]: ends the pause of a restored entity or job; LOCAL runs at this node, for a key with an older coordinator",
+            "RESUME <key>: ends the pause of a restored entity or job",
             "WATCH <key> [<version>]: blocks until an entity's version changes, for programs",
             "FLOW <ON|OFF>: records every message of this connection's requests",
             "LAST: the id of this connection's last request, for dynamo flow",

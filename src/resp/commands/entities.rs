@@ -7,7 +7,6 @@ use simpledynamo_data::{
     operation::{Command, TypedCommand},
     value::Key,
 };
-use simpledynamo_protocol::execution::Body;
 use std::rc::Rc;
 
 /// Returns the action that sends `command` to the entity `name`, with a new span id.
@@ -54,19 +53,13 @@ pub(super) fn exists(call: &mut Call<'_>) -> Result<Action, Failure> {
 }
 
 pub(super) fn resume(call: &mut Call<'_>) -> Result<Action, Failure> {
-    let (name, is_local) = match call.args {
-        [_, _, name] => (name, false),
-        [_, _, name, option] if args::is(option, "LOCAL") => (name, true),
+    let name = match call.args {
+        [_, _, name] => name,
+        // `dynamo restore` of release 0.7.0 sends this option.
+        [_, _, name, option] if args::is(option, "LOCAL") => name,
         _ => return Err(args::SYNTAX),
     };
-    let args = entity::pause::command(name);
-    if !is_local {
-        return call.single(name, Command::Call(TypedCommand::new(&args, 0)));
-    }
-    // A transaction is slower, but the key's coordinator need not know its command.
-    let database = call.database();
-    let keys = [database.key(name)].into_iter().collect();
-    call.submit(Body::Call { args: args.to_vec().into(), database, keys }.into())
+    call.single(name, Command::Call(TypedCommand::new(&entity::pause::command(name), 0)))
 }
 
 pub(super) fn rows(call: &mut Call<'_>) -> Result<Action, Failure> {

@@ -65,7 +65,7 @@ async fn a_read_only_user_cannot_bypass_its_key_patterns() {
         ("DYNAMO LOCAL other", "key"),
         ("DYNAMO LOCAL", "key"),
         ("DYNAMO ALL", "key"),
-        ("DYNAMO DUMP 0 1", "key"),
+        ("DYNAMO DUMP 0 1 PAGED", "key"),
         ("DYNAMO ROOT other 0", "key"),
         ("DYNAMO PAGES other 0 0 x", "key"),
         ("DYNAMO LOAD app:1 BEGIN list", "key"),

@@ -212,19 +212,16 @@ mod tests {
     #[test]
     fn a_fragment_survives_a_round_trip() {
         let (text, entity) = (KeyData::Text("v".into()), StoredEntity::default());
-        let (mut one, mut other) = (FragmentWriter::default(), FragmentWriter::default());
+        let mut one = FragmentWriter::default();
         for (number, content, expires_at) in
             [(0, text, Some(7)), (5, KeyData::Entity(Rc::new(entity)), Some(8))]
         {
             let database = Database::new(number).unwrap();
             let mut live = LiveKey { content, expires_at };
             one.add(database, b"k", &mut live).unwrap();
-            let dumped = rdb::dump(&mut live.content).unwrap();
-            assert!(other.add_dumped(database, b"k", expires_at, &dumped));
         }
-        assert!(!other.add_dumped(Database::ZERO, b"k", None, b"short"));
         let (out, keys) = one.end();
-        assert_eq!((&out, keys), (&other.end().0, 2));
+        assert_eq!(keys, 2);
         let mut part = File::part(out.into());
         let mut next = || part.next_entry().unwrap();
         let one = next().unwrap();

@@ -40,18 +40,6 @@ impl FragmentWriter {
         Ok(())
     }
 
-    /// Appends a key from its `DUMP` payload. Returns false if the payload is too short.
-    pub fn add_dumped(
-        &mut self,
-        database: Database,
-        name: &[u8],
-        expires_at: Option<u64>,
-        dumped: &[u8],
-    ) -> bool {
-        let body = dumped.split_last_chunk::<10>().map(|(body, _)| body);
-        body.is_some_and(|body| self.put(database, name, expires_at, body))
-    }
-
     fn put_active_times(&mut self, live: &mut LiveKey) -> TreeResult<()> {
         if let Some(stream) = live.content.collection::<Stream>().filter(|it| it.group_count() > 0)
         {

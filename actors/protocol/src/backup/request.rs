@@ -18,8 +18,8 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// An id that no node has, and that older versions pass over. In [`SnapshotRequest::Take`] it says
-/// that the backup can read ring maps. In [`Cut::nodes`] it says that the backup must.
+/// An id that no node has. In [`Cut::nodes`] it says that the backup must read the nodes' ring maps.
+/// Nodes of release 0.7.0 also demand it in [`SnapshotRequest::Take`].
 pub const RING_MAPS: NodeId = NodeId(u32::MAX);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -22,7 +22,6 @@ use simpledynamo_actors::entity::{to_json, workflow::step_json};
 use simpledynamo_data::{
     entity::{EntitySnapshot, EntityTypes},
     frame::Frame,
-    operation::UNKNOWN_AT_COORDINATOR,
     types::{KeyData, StoredEntity},
 };
 use std::{rc::Rc, sync::Arc};
@@ -216,11 +215,8 @@ pub(super) async fn tables(
         let rows = integer(Some(rows)).and_then(|rows| usize::try_from(rows).ok()).unwrap_or(0);
         Ok(TableSummary { name: text(&name)?, key_type: text(&key_type)?, rows })
     };
-    let listed = match commands.call_if_allowed(&[b"DYNAMO", b"ROWS", key]).await {
-        // The key's coordinator has a release without tables.
-        Err(BrowseError(_, text)) if text == UNKNOWN_AT_COORDINATOR => Some(Vec::new()),
-        listed => listed?.map(array).transpose()?,
-    };
+    let listed =
+        commands.call_if_allowed(&[b"DYNAMO", b"ROWS", key]).await?.map(array).transpose()?;
     listed.map(|tables| tables.into_iter().map(summary).collect()).transpose()
 }
 
