@@ -14,9 +14,11 @@ use simpledynamo_protocol::{
 };
 use std::collections::BTreeSet;
 
-/// Like [`Datum::due_at`], only for messages, timers and a scheduled end.
+/// Like [`Datum::due_at`], only for messages, timers and a scheduled end that will be reached.
 pub(super) fn due_at(stored: &Datum) -> Option<WallMillis> {
-    stored.due_at().and_then(|_| StoredEntity::without_tables(stored)?.next_due())
+    stored.due_at()?;
+    let entity = StoredEntity::without_tables(stored).filter(|it| !it.is_paused)?;
+    entity.next_due().filter(|at| *at < WallMillis::MAX - 1)
 }
 
 impl World {

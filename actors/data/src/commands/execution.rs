@@ -18,8 +18,7 @@ use crate::{
     frame::Frame,
     operation::{self, Context, WRONG_TYPE},
     types::{
-        self, Collection, KeyData, LiveKey,
-        entity::GROWTH_BYTES_MAX,
+        self, Collection, KeyData, LiveKey, StoredEntity,
         tree::{PageSource, Pager, Paging, TreeError, TreeResult},
     },
     value::{
@@ -759,13 +758,13 @@ impl Execution {
             if let Some(paging) = self.context.paging {
                 next = types::page_if_large(next, paging, max);
             }
-            match self.context.chunking() {
-                _ if next.is_entity() => check_size(&next, max.saturating_add(GROWTH_BYTES_MAX))?,
-                Some(paging) => {
+            match (next.entity_header(), self.context.chunking()) {
+                (Some(header), _) => check_size(&next, StoredEntity::header_bytes_max(header, max))?,
+                (None, Some(paging)) => {
                     check_size(&next, self.context.largest_value())?;
                     next = types::chunk_if_large(next, paging)?;
                 }
-                None => check_size(&next, max)?,
+                (None, None) => check_size(&next, max)?,
             }
             // Copies of a collection share memory until they are encoded here, so only now does
             // their total size show.

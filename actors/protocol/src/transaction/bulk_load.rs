@@ -17,7 +17,6 @@ use simpledynamo_data::value::key_groups::{ENTITY_IN_GROUP, KeyGroups};
 use simpledynamo_data::{
     types::{
         Hash, KeyData, List, Set, SortedSet, StoredEntity, Stream,
-        entity::GROWTH_BYTES_MAX,
         tables::{TABLES_MAX, row_counts, table_of},
         tree::{Element, Pager, Tree},
     },
@@ -248,7 +247,7 @@ impl<'a> TreeBuilder<'a> {
             }
         };
         let header_bytes_max = match self.target.kind {
-            CollectionType::Entity => self.target.value_bytes_max + GROWTH_BYTES_MAX,
+            CollectionType::Entity => StoredEntity::header_bytes_max(&root.header, self.target.value_bytes_max),
             _ => HEADER_BYTES_MAX,
         };
         let is_valid =

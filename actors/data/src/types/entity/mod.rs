@@ -14,7 +14,7 @@ use bytes::Bytes;
 use std::collections::{BTreeSet, VecDeque};
 
 pub use super::tables::IdempotencyRecord;
-pub use codec::{GROWTH_BYTES_MAX, may_subscribe};
+pub use codec::may_subscribe;
 pub use job::{AnswerTo, StoredJob};
 
 /// The trace context and the failed tries of a stored message.

@@ -38,9 +38,8 @@ use std::collections::VecDeque;
 
 /// More than the encoding adds to the byte strings of an entity, a message, an entry or a record.
 const OVERHEAD_BYTES: usize = 96;
-/// An entity in a [`legacy`] form grows a little when it is written, so a stored one may exceed the
-/// size limit of handlers by this much.
-pub const GROWTH_BYTES_MAX: usize = 512;
+/// More than the present form adds to a [`legacy`] one: once, and for each message or entry.
+const GROWTH_BYTES: usize = 8;
 
 impl StoredEntity {
     /// Decodes the committed contents of a key, without their tables.
@@ -53,6 +52,17 @@ impl StoredEntity {
     #[must_use]
     pub fn from_header(header: &Value) -> Option<StoredEntity> {
         Some(StoredEntity::read_header(Unpacker::new(header))?.0)
+    }
+
+    /// The size limit of a stored header, where `max` is that of handlers. An entity in a legacy
+    /// form grows when it is written, and a full one must still be restored and do its work.
+    #[must_use]
+    pub fn header_bytes_max(header: &Value, max: usize) -> usize {
+        if header.len() <= max {
+            return max;
+        }
+        let Some(entity) = StoredEntity::from_header(header) else { return max };
+        max + GROWTH_BYTES * (1 + entity.pending()) + entity.idempotency.len()
     }
 
     /// The size of the encoding, if it exceeds `max` bytes.

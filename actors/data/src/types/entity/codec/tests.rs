@@ -140,7 +140,10 @@ proptest! {
 
     #[test]
     fn we_read_what_release_0_7_writes((ours, theirs) in twins()) {
-        prop_assert_eq!(read(&encoded(|to| theirs.write_to(to))), Some(ours));
+        let stored = encoded(|to| theirs.write_to(to));
+        let rewritten = bytes(&ours);
+        prop_assert!(rewritten.len() <= StoredEntity::header_bytes_max(&rewritten, stored.len()));
+        prop_assert_eq!(read(&stored), Some(ours));
     }
 
     #[test]
