@@ -4,7 +4,7 @@ use crate::{config::ConfigError, server::ServeError};
 use simpledynamo_actors::entity::Unwritable;
 use simpledynamo_data::common::args::Failure;
 use simpledynamo_data::common::error_code::may_have_applied;
-use simpledynamo_data::common::failure::{self, FailureKind, FailureText};
+use simpledynamo_data::entity::{FailureKind, Refusal};
 use std::fmt;
 
 /// The error of opening, joining or visiting a cluster. Its text says how to fix the problem.
@@ -57,35 +57,35 @@ impl std::error::Error for Failed {}
 
 impl From<Unwritable> for Failed {
     fn from(Unwritable(why): Unwritable) -> Failed {
-        Failed::NotHandled(format!("the message cannot be serialized: {why}"))
+        Failed::other(format!("the message cannot be serialized: {why}"))
     }
 }
 
 impl Failed {
-    /// The kind of the failure. Neither an entity's name nor a handler's text can change it, once
-    /// all nodes run release 0.7.0 or later.
+    /// The kind of the failure. Neither an entity's name nor a handler's text can change it.
     #[must_use]
     pub fn kind(&self) -> FailureKind {
-        self.text().kind()
+        match self {
+            Failed::NotHandled(why) => Refusal::parse(why).kind,
+            Failed::Unknown => FailureKind::OutcomeUnknown,
+        }
     }
 
     /// The text that the handler has given to [`Cx::refuse`](crate::Cx::refuse). `None` for any other
     /// kind of failure.
     #[must_use]
     pub fn refusal(&self) -> Option<&str> {
-        self.text().refusal()
+        let Failed::NotHandled(why) = self else { return None };
+        Refusal::parse(why).handlers_text()
     }
 
-    pub(super) fn text(&self) -> FailureText<'_> {
-        match self {
-            Failed::NotHandled(why) => FailureText::read(why),
-            Failed::Unknown => FailureText::OutcomeUnknown,
-        }
+    /// A failure at the caller's own side. Its text gets the error code of `kind`.
+    pub(super) fn local(kind: FailureKind, reason: impl fmt::Display) -> Failed {
+        Failed::NotHandled(Refusal::local(kind, reason).to_string())
     }
 
-    /// A failure of the kind `Other`, whose text begins with a name that a user has chosen.
-    pub(super) fn other(text: String) -> Failed {
-        Failed::NotHandled(failure::other(text))
+    pub(super) fn other(reason: String) -> Failed {
+        Failed::local(FailureKind::Other, reason)
     }
 
     /// Whether the write was refused because the fencing token of its
@@ -101,7 +101,7 @@ impl Failed {
     }
 
     pub(super) fn node_ended() -> Failed {
-        Failed::NotHandled(failure::NODE_ENDED.to_owned())
+        Failed::local(FailureKind::Unavailable, "the node has ended")
     }
 }
 

@@ -13,6 +13,7 @@ enum Act {
     Accept,
     Refuse(String),
     Panic(String),
+    Log(String),
     StartJob(String),
 }
 
@@ -24,6 +25,7 @@ impl Handle<Act> for Shop {
             Act::Accept => {}
             Act::Refuse(text) => cx.refuse(text),
             Act::Panic(text) => panic!("{text}"),
+            Act::Log(line) => cx.log(line),
             Act::StartJob(name) => cx.job(&name, ()),
         }
     }
@@ -118,7 +120,7 @@ fn an_answer_keeps_its_kind_when_its_text_is_cut() {
     let simulation = Simulation::new().with::<Shop>().with::<Customer>().allow_panics();
     let mut t = simulation.start(1).unwrap();
     let ring = t.ring("5554");
-    // The limit of an answer's text falls into the word "panicked".
+    // The limit of an answer's text falls into its mark.
     let long = "n".repeat(978);
     let cases = [
         ("a", Act::Accept, "None None".to_owned()),
@@ -141,11 +143,12 @@ fn an_answer_keeps_its_kind_when_its_text_is_cut() {
 }
 
 #[test]
-fn a_simulation_takes_no_refusal_for_a_panic() {
+fn a_simulation_takes_no_other_text_for_a_panic() {
     let session = |ring: crate::Ring, _| async move {
         let shop = ring.get::<Shop>(NAMES[1]);
         let _ = shop.ask(Act::Refuse(TEXTS[2].into())).await;
-        shop.ask(Act::Accept).await
+        let _ = shop.ask(Act::StartJob(format!("{}/", TEXTS[2]))).await;
+        shop.ask(Act::Log(TEXTS[2].into())).await
     };
     Simulation::new().with::<Shop>().sessions(1, session).seeds(1..=1).run().unwrap();
 }

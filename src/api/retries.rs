@@ -4,10 +4,7 @@ use super::{Failed, JoinError, Ring};
 use crate::client::busy::Backoff;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use simpledynamo_data::{
-    common::failure::FailureText,
-    entity::{self, producer},
-};
+use simpledynamo_data::entity::{self, FailureKind, producer};
 use simpledynamo_protocol::{
     command::{Command, Reply},
     record::Key,
@@ -85,15 +82,6 @@ impl Drop for ProducerGuard<'_> {
     }
 }
 
-/// Whether the message itself was rejected. Any other failure is an outage of the cluster.
-/// `-OOM` is a refusal, because a waiting tell would block the reads and deletions behind it.
-fn is_refusal(failed: &Failed) -> bool {
-    !matches!(
-        failed.text(),
-        FailureText::Busy | FailureText::Unavailable | FailureText::OutcomeUnknown
-    )
-}
-
 /// An ask or an atomic call that takes effect at most once, however often it is sent.
 pub(super) struct IdempotentWrite<'a> {
     ring: &'a Ring,
@@ -123,10 +111,16 @@ impl<'a> IdempotentWrite<'a> {
             let failed = match self.send().await {
                 Ok(Reply::Int(_)) => break Err(self.refusal.take().unwrap_or(Failed::Unknown)),
                 Ok(reply) => break Ok(reply),
-                Err(failed) if failed.text() == FailureText::ReplyDropped => break Ok(Reply::Nil),
                 Err(failed) => failed,
             };
-            match (is_refusal(&failed), self.is_in_doubt) {
+            let is_refusal = match failed.kind() {
+                // The entity has handled the message, and has dropped its reply.
+                FailureKind::OutcomeUnknown if failed != Failed::Unknown => break Ok(Reply::Nil),
+                FailureKind::Busy | FailureKind::Unavailable | FailureKind::OutcomeUnknown => false,
+                // This includes a full disk, at which a tell would block the deletions behind it.
+                _ => true,
+            };
+            match (is_refusal, self.is_in_doubt) {
                 (false, false) => return ControlFlow::Continue(failed),
                 (false, true) => return ControlFlow::Continue(Failed::Unknown),
                 (true, false) => break Err(failed),

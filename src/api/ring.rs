@@ -16,8 +16,8 @@ use simpledynamo_actors::{
     messages::{QueueCapacity, RemoteRequest, errors},
 };
 use simpledynamo_data::{
-    common::{args::Failure, failure::NO_ANSWER},
-    entity::{fencing::FencingToken, is_delete, traced},
+    common::args::Failure,
+    entity::{FailureKind, fencing::FencingToken, is_delete, traced},
 };
 use simpledynamo_protocol::{
     command::{Command, Reply},
@@ -217,13 +217,19 @@ impl Ring {
             let _timers = self.link.runtime.enter();
             timeout(span, answer)
         };
-        let late = || if read { Failed::NotHandled(NO_ANSWER.into()) } else { Failed::Unknown };
+        let late = || {
+            if read {
+                Failed::local(FailureKind::Unavailable, "no answer in time")
+            } else {
+                Failed::Unknown
+            }
+        };
         answer.await.unwrap_or_else(|_| Err(late()))
     }
 
     pub(super) async fn send(&self, key: Key, command: Command) -> Result<Reply, Failed> {
         match self.answer(key, command).await.map_err(Failed::of)? {
-            Reply::Error(text) => Err(Failed::NotHandled(text)),
+            Reply::Error(text) => Err(Failed::of(text.into())),
             reply => Ok(reply),
         }
     }

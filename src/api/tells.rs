@@ -7,8 +7,7 @@ use super::{Failed, Ring, retries::IdempotentWrite};
 use parking_lot::Mutex;
 use simpledynamo_actors::common::log_limit::LogLimiter;
 use simpledynamo_actors::common::memory::{MemoryMeters, NodeBudget};
-use simpledynamo_data::common::failure::{self, FailureKind};
-use simpledynamo_data::entity::{self, InvocationKind, fencing::FencingToken};
+use simpledynamo_data::entity::{self, FailureKind, InvocationKind, fencing::FencingToken};
 use simpledynamo_protocol::{command::Command, record::Key};
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -221,16 +220,15 @@ impl TellQueues {
         }
         if self.bytes.load(SeqCst) > self.bytes_max {
             let mib = self.bytes_max >> 20;
-            let text = format!("{mib} {}", failure::TELLS_FULL);
-            return Err(Failed::NotHandled(text));
+            let text = format!("{mib} MiB of earlier messages are waiting: call `flush` first");
+            return Err(Failed::local(FailureKind::Busy, text));
         }
         let mut queues = self.queues.lock();
         if self.is_closed.load(SeqCst) {
-            return Err(Failed::NotHandled(failure::NODE_STOPPING.to_owned()));
+            return Err(Failed::local(FailureKind::Unavailable, "this node is stopping"));
         }
         if self.failures.lock().has_given_up(&ring.fence, &key) {
-            let text = format!("{}{key} was given up: call `flush` first", failure::EARLIER_TELL);
-            return Err(Failed::NotHandled(text));
+            return Err(behind_tell(&key, "was given up: call `flush` first"));
         }
         self.bytes.fetch_add(bytes_of(&key, &tell), SeqCst);
         self.pending.fetch_add(1, SeqCst);
@@ -350,15 +348,15 @@ impl TellQueues {
     fn report_outage(&self, key: &Key, failed: &Failed) -> bool {
         let cause = match failed {
             Failed::NotHandled(why) => why.as_str(),
-            Failed::Unknown => failure::NO_ANSWER,
+            Failed::Unknown => "no answer in time",
         };
-        let text = format!("{}{key} is still waiting: {cause}", failure::EARLIER_TELL);
-        self.log_limiter.warn(|| text.clone());
+        let blocked = behind_tell(key, &format!("is still waiting: {cause}"));
+        self.log_limiter.warn(|| format!("an earlier tell to {key} is still waiting: {cause}"));
         let mut queues = self.queues.lock();
         let Some(queue) = queues.get_mut(key) else { return false };
         for queued in std::mem::take(queue) {
             match queued {
-                QueuedTell::Barrier(waiter) => drop(waiter.send(Failed::NotHandled(text.clone()))),
+                QueuedTell::Barrier(waiter) => drop(waiter.send(blocked.clone())),
                 QueuedTell::Flush(waiter) if waiter.is_closed() => {}
                 other => queue.push_back(other),
             }
@@ -383,7 +381,7 @@ impl TellQueues {
         }
         let not_handled: usize = dropped.values().sum();
         self.lost.fetch_add(in_doubt + not_handled, SeqCst);
-        let blocked = Failed::NotHandled(format!("{}{key} was given up", failure::EARLIER_TELL));
+        let blocked = behind_tell(key, "was given up");
         let mut failures = self.failures.lock();
         for (sender, not_handled) in dropped {
             let in_doubt = if sender == fence { in_doubt } else { 0 };
@@ -399,6 +397,11 @@ impl TellQueues {
             format!("{key}: {in_doubt} tells are in doubt, and {not_handled} dropped: {failed}")
         });
     }
+}
+
+/// The failure of a message that must not overtake an earlier tell.
+fn behind_tell(key: &Key, state: &str) -> Failed {
+    Failed::local(FailureKind::Unavailable, format_args!("an earlier tell to {key} {state}"))
 }
 
 fn add_barrier(queue: &mut VecDeque<QueuedTell>) -> oneshot::Receiver<Failed> {

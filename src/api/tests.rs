@@ -119,7 +119,10 @@ fn a_late_try_of_a_handled_command_has_no_effect() {
 
 #[test]
 fn a_late_try_of_a_refused_command_has_no_effect() {
-    assert_eq!(with_a_late_try(0), Err(Failed::NotHandled("REFUSED journal/a: zero".to_owned())));
+    assert_eq!(
+        with_a_late_try(0),
+        Err(Failed::NotHandled("REFUSED journal/a: its handler refuses: zero".to_owned()))
+    );
 }
 
 #[test]

@@ -14,8 +14,11 @@ use crate::{
 };
 use clap::Args;
 use serde::de::IgnoredAny;
-use simpledynamo_data::common::{error_code::ErrorCode, failure::FailureText};
 use simpledynamo_data::value::database::Database;
+use simpledynamo_data::{
+    common::error_code::ErrorCode,
+    entity::{FailureKind, Refusal},
+};
 use std::{
     io::{self, IsTerminal, Write},
     time::Duration,
@@ -116,7 +119,7 @@ pub(super) async fn call(cluster: &Cluster, arguments: &CallArguments) -> Result
     command.extend(id.iter().flat_map(|id| [b"ID", id.as_bytes()]));
     match send(cluster, InDatabase { db: Database::ZERO }, &command, false).await? {
         Reply::Bulk(Some(reply)) => Ok(out::line(String::from_utf8_lossy(&reply))?),
-        Reply::Error(text) if FailureText::read(&text) == FailureText::UnknownType => {
+        Reply::Error(text) if Refusal::parse(&text).kind == FailureKind::UnknownType => {
             let hint = in_hints("`dynamo entities` lists the types and their messages");
             Err(Failure::new(format!("{text}\n{hint}")))
         }

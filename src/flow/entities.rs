@@ -12,7 +12,7 @@ use super::{
 use crate::common::{plural::plural, printable::printable};
 use simpledynamo_actors::flow::{ActorKey, Span, SpanOutcome};
 use simpledynamo_data::{
-    common::failure,
+    common::failure::Refusal,
     entity::{DeliveryKind, SpanId},
 };
 use std::{
@@ -96,7 +96,7 @@ pub fn message_label(span: &Span) -> String {
 /// that repeats the entity's key.
 #[must_use]
 pub fn short_reason(reason: &str, to: &str) -> String {
-    let reason = reason.strip_prefix(&failure::at_entity(to, "")).unwrap_or(reason);
+    let reason = Refusal::parse(reason).without_key(to).unwrap_or_else(|| reason.to_owned());
     cut(&printable(&reason.replace('\n', " ")), REASON_CHARS_MAX)
 }
 

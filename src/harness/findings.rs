@@ -6,11 +6,10 @@ use super::{
 };
 use crate::api::user_code;
 use simpledynamo_actors::flow::{Span, SpanOutcome};
-use simpledynamo_data::common::failure::FailureText;
 use simpledynamo_data::entity::topics::is_topic;
 use simpledynamo_data::entity::{
-    BodyForm, DeadLetter, DeliveryKind, EntityTypes, Handling, HandlingError, SpanId, Waiter, jobs,
-    names,
+    BodyForm, DeadLetter, DeliveryKind, EntityTypes, FailureKind, HandlerInput, HandlerRefusal,
+    Handling, HandlingError, Refusal, RefusalCause, SpanId, Waiter, jobs, names,
 };
 use simpledynamo_protocol::{
     checker::{
@@ -25,14 +24,12 @@ use std::{fmt::Display, rc::Rc};
 
 type NamedCondition = (String, Rc<dyn Fn(&Entities) -> bool>);
 
-/// Whether an error reports the panic of a handler or of a job's function.
-fn is_panic(error: &str) -> bool {
-    const PANICKED: &str = " panicked";
-    match FailureText::read(error) {
-        FailureText::HandlerFailure(why) => why.contains(PANICKED),
-        FailureText::Other => error.contains(PANICKED),
-        _ => false,
-    }
+/// A span keeps at least this many characters of an error.
+const REPORTED_CHARS: usize = 120;
+
+/// Whether `error` is the text of this refusal, which may have been cut.
+fn reports(error: &str, refusal: &Refusal) -> bool {
+    error.starts_with(&format!("{:.REPORTED_CHARS$}", refusal.to_string()))
 }
 
 #[derive(Clone, Default)]
@@ -112,8 +109,13 @@ impl Checks {
                 Outcome::Reply(Reply::Error(why)) => Some(why),
                 Outcome::Reply(_) | Outcome::NotApplied | Outcome::Unknown => None,
             });
-            let mut reasons = replies.chain(spans.iter().map(|span| &span.reason));
-            if let Some(why) = reasons.find(|why| is_panic(why)) {
+            let refusals = trace.runs.iter().filter_map(|run| run.refusal.as_ref());
+            let panics = Vec::from_iter(refusals.filter(|it| it.cause == RefusalCause::Panic));
+            let reasons = replies.chain(spans.iter().map(|span| &span.reason));
+            let mut failures =
+                reasons.filter(|why| Refusal::parse(why).kind == FailureKind::HandlerFailed);
+            if let Some(why) = failures.find(|why| panics.iter().any(|it| reports(why, &it.error)))
+            {
                 return Err(RunFinding::new("a handler has panicked", why));
             }
         }
@@ -233,15 +235,13 @@ fn check_readable(
     // No registered function decodes a row, so only a handler's read shows the problem.
     let has_deploy = trace.runs.iter().any(|run| run.types != deployed);
     let own = trace.runs.iter().filter(|run| has_deploy && run.types == deployed);
-    match own.filter_map(|run| run.reply.as_ref().err()).find(|why| is_unreadable_row(why)) {
-        Some(why) => Err(RunFinding::new("the deployed version cannot read a row", why)),
+    let is_of_row = |refusal: &&HandlerRefusal| refusal.unreadable() == Some(HandlerInput::Row);
+    match own.filter_map(|run| run.refusal.as_ref()).find(is_of_row) {
+        Some(refusal) => {
+            Err(RunFinding::new("the deployed version cannot read a row", &refusal.error))
+        }
         None => Ok(()),
     }
-}
-
-fn is_unreadable_row(refusal: &str) -> bool {
-    let rest = refusal.split_once(": a row of the table ").and_then(|(_, it)| it.split_once(' '));
-    rest.is_some_and(|(_, it)| it.starts_with("cannot be read") || it.starts_with("has version"))
 }
 
 /// Only a refusal has the reason. The body is invalid, so the program's handler never runs.
@@ -263,14 +263,17 @@ fn decoding_error(types: EntityTypes, key: &Key, state: &VersionedState) -> Opti
         rows: None,
     };
     let why = match (message.handle)(&handling).err()? {
-        HandlingError::Refused(refusal) => match FailureText::read(&refusal.text) {
-            FailureText::HandlerFailure(why) => why.strip_prefix("its state ")?.to_owned(),
-            _ => return None,
-        },
-        HandlingError::Newer => format!("has version {}, not {}", state.version, entity.version),
-        HandlingError::Slow | HandlingError::NeedsRows(_) => return None,
+        HandlingError::Refused(it) if it.unreadable() == Some(HandlerInput::State) => {
+            it.error.reason
+        }
+        HandlingError::Newer => {
+            format!("its state has version {}, not {}", state.version, entity.version)
+        }
+        HandlingError::Refused(_) | HandlingError::Slow | HandlingError::NeedsRows(_) => {
+            return None;
+        }
     };
-    Some(format!("{key}: its state {why}"))
+    Some(format!("{key}: {why}"))
 }
 
 fn dead_letter(

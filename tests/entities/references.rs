@@ -42,7 +42,10 @@ async fn use_references(ring: &Ring) -> Result<(), Failed> {
         a.tell(Push(number))?;
     }
     assert_eq!(a.look(Read).await?, Vec::from_iter(1..200));
-    assert_eq!(ring.flush().await, Err(Failed::NotHandled("REFUSED log[*]/a: zero".to_owned())));
+    assert_eq!(
+        ring.flush().await,
+        Err(Failed::NotHandled("REFUSED log[*]/a: its handler refuses: zero".to_owned()))
+    );
     ring.flush().await?;
 
     assert!(matches!(

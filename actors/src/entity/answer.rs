@@ -2,7 +2,7 @@
 
 use super::{Handle, encoding};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser::SerializeStruct};
-use simpledynamo_data::common::failure::{self, FailureKind, FailureText};
+use simpledynamo_data::entity::{FailureKind, Refusal};
 
 /// The message that answers [`Cx::ask`](super::Cx::ask) of the message `M` to an entity of type `E`.
 ///
@@ -20,21 +20,21 @@ impl<E: Handle<M>, M> Answer<E, M> {
     /// The answer that follows if the entity `from` calls `cx.refuse(why)`, for unit tests.
     #[must_use]
     pub fn refused(from: &str, message: M, why: &str) -> Answer<E, M> {
-        let reply = Err(failure::refusal(format_args!("{}/{from}", E::NAME), why));
-        Answer { from: from.to_owned(), message, reply }
+        let refusal = Refusal::at(format_args!("{}/{from}", E::NAME), FailureKind::Refused, why);
+        Answer { from: from.to_owned(), message, reply: Err(refusal.to_string()) }
     }
 
     /// Why the message was not handled. `None` if it was.
     #[must_use]
     pub fn failure_kind(&self) -> Option<FailureKind> {
-        Some(FailureText::read(self.reply.as_ref().err()?).kind())
+        Some(Refusal::parse(self.reply.as_ref().err()?).kind)
     }
 
     /// The text that the handler has given to [`Cx::refuse`](super::Cx::refuse), or its beginning if
     /// the whole error exceeds 1,000 characters. `None` for a reply, and for any other failure.
     #[must_use]
     pub fn refusal(&self) -> Option<&str> {
-        FailureText::read(self.reply.as_ref().err()?).refusal()
+        Refusal::parse(self.reply.as_ref().err()?).handlers_text()
     }
 }
 

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_data::common::splitmix;
 use simpledynamo_data::entity::{
-    self, DeliveryKind, EndChange, Handled, Handling, Interner, NewSubscription, OutgoingMessage,
-    RefusalCause, SpanId, Timer, jobs, topics,
+    self, DeliveryKind, EndChange, Handled, HandlerInput, Handling, Interner, NewSubscription,
+    OutgoingMessage, RefusalCause, SpanId, Timer, jobs, topics,
 };
 use simpledynamo_protocol::time::WallMillis;
 use std::{
@@ -326,8 +326,10 @@ impl<E: Entity> Cx<E> {
     }
 
     /// Leaves the message to a node with a newer program.
-    pub(super) fn decline(&mut self, why: String) {
-        self.refusal.get_or_insert((why, RefusalCause::UnknownName));
+    pub(super) fn decline(&mut self, lacked: &str, why: String) {
+        let cause =
+            RefusalCause::UnknownName { input: HandlerInput::State, lacked: lacked.to_owned() };
+        self.refusal.get_or_insert((why, cause));
     }
 
     fn change_end(&mut self, change: EndChange) {

@@ -14,8 +14,8 @@ use super::{
 use crate::common::log_limit::LogLimiter;
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_data::entity::{
-    BodyForm, Handled, Handler, HandlerRefusal, Handling, HandlingError, MessageType, RefusalCause,
-    Waiter,
+    BodyForm, Handled, Handler, HandlerInput, HandlerRefusal, Handling, HandlingError, MessageType,
+    RefusalCause, Waiter,
 };
 use std::{cell::RefCell, marker::PhantomData, rc::Rc, sync::LazyLock};
 
@@ -129,16 +129,20 @@ fn log_fault(error: &HandlingError) {
     if let HandlingError::Refused(refusal) = error
         && refusal.is_fault_of_program()
     {
-        LOG.warn(|| format!("a handler has failed: {:.1000}", refusal.text));
+        LOG.warn(|| refusal.error.shortened());
     }
 }
 
 fn refused<E: Entity>(handling: &Handling<'_>, why: impl std::fmt::Display) -> HandlingError {
-    HandlingError::Refused(HandlerRefusal::new(E::NAME, handling.name, why, RefusalCause::Failure))
+    refused_for::<E>(handling, (why.to_string(), RefusalCause::Failure))
 }
 
-fn undecodable<E: Entity>(handling: &Handling<'_>, error: &DecodeError) -> HandlingError {
-    HandlingError::Refused(HandlerRefusal::new(E::NAME, handling.name, error, error.cause()))
+fn undecodable<E: Entity>(
+    handling: &Handling<'_>,
+    input: HandlerInput,
+    error: &DecodeError,
+) -> HandlingError {
+    refused_for::<E>(handling, (error.to_string(), error.cause(input)))
 }
 
 /// Decodes a stored state.
@@ -152,7 +156,7 @@ pub(super) fn read<E: Entity>(stored: Option<(u64, &[u8])>) -> Result<E, DecodeE
     }
     decode_exactly(bytes).map_err(|why| {
         let advice = "undo the edit of the type, or raise its version and add a migration";
-        let is_newer = why.cause() == RefusalCause::UnknownName;
+        let is_newer = matches!(why.cause(HandlerInput::State), RefusalCause::UnknownName { .. });
         let rollback = if is_newer { "; after a rollback, start the newer program" } else { "" };
         DecodeError { text: format!("{}: {why}; {advice}{rollback}", failure()), ..why }
     })
@@ -164,7 +168,7 @@ fn state<E: Entity>(handling: &Handling<'_>) -> Result<E, HandlingError> {
         return Err(HandlingError::Newer);
     }
     read(handling.state.map(|(version, state)| (version, &state[..])))
-        .map_err(|why| undecodable::<E>(handling, &why))
+        .map_err(|why| undecodable::<E>(handling, HandlerInput::State, &why))
 }
 
 /// Formats a stored state as JSON, for display.
@@ -180,7 +184,7 @@ fn message<E: Entity, M: DeserializeOwned>(
 ) -> Result<M, HandlingError> {
     let wrong = |why: DecodeError| {
         let text = format!("the message {name} cannot be decoded: {why}");
-        undecodable::<E>(handling, &DecodeError { text, ..why })
+        undecodable::<E>(handling, HandlerInput::Message, &DecodeError { text, ..why })
     };
     match handling.form {
         BodyForm::Binary => decode_exactly(handling.body).map_err(wrong),
@@ -226,8 +230,8 @@ fn run<E: Takes<M>, M: DeserializeOwned>(
         catch_panic(|| work(state(handling)?, message::<E, M>(handling, E::MESSAGE)?, &tables));
     let rows = tables.finish().map_err(HandlingError::NeedsRows)?;
     let rows = rows.map_err(|refusal| refused_for::<E>(handling, refusal))?;
-    let handled =
-        result.map_err(|panic| refused::<E>(handling, format!("{} {panic}", E::MESSAGE)))??;
+    let panicked = |panic| (format!("{} {panic}", E::MESSAGE), RefusalCause::Panic);
+    let handled = result.map_err(|panic| refused_for::<E>(handling, panicked(panic)))??;
     if handled.state.is_none() && rows.has_writes() {
         return Err(refused::<E>(handling, LOOK_WRITES));
     }

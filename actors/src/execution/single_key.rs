@@ -287,7 +287,7 @@ fn unknown_message(key: &Key, command: &Command, context: Context) -> Failure {
         Some(it) => (&it.key[..], &it.message[..]),
         None => (Database::of(key).1, &b"for its timer"[..]),
     };
-    entity::unknown_message(key, message, context.entities).into()
+    entity::unknown_message(key, message, context.entities).to_string().into()
 }
 
 #[cfg(test)]

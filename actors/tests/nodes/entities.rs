@@ -352,7 +352,8 @@ fn panicking_handler_changes_no_state_and_stops_no_node() -> Result<(), Failure>
             panic!("it was not refused");
         };
         assert!(
-            text.starts_with("REFUSED counter/a: Break panicked") && text.contains("a is broken"),
+            text.starts_with("REFUSED counter/a: its handler has failed: Break panicked")
+                && text.contains("a is broken"),
             "{text}"
         );
     }

@@ -350,7 +350,10 @@ fn an_ask_gets_exactly_one_answer() {
     keys.run_until(HOUR);
     let mut answers = keys.notes("a");
     answers.sort();
-    assert_eq!(answers[..2], [r#"b Note("1") Ok(1)"#, r#"c Refuse Err("REFUSED probe/c: no")"#]);
+    assert_eq!(
+        answers[..2],
+        [r#"b Note("1") Ok(1)"#, r#"c Refuse Err("REFUSED probe/c: its handler refuses: no")"#]
+    );
     assert!(matches!(&answers[2..], [failed] if failed.contains("panicked")), "{answers:?}");
     // A deliberate refusal is no dead letter, and a retry would contradict the answer.
     let [letter] = &keys.dead_letters()[..] else { panic!("not one dead letter") };
@@ -437,7 +440,7 @@ fn an_atomic_call_with_a_refusal_has_no_effect() {
         let messages: [[&[u8]; 3]; 2] = [[b"probe/a", b"Do", &first], [b"probe/b", b"Do", &second]];
         keys.execute(&args_of(commands::atomic(messages.into_iter(), None)))
     };
-    assert_eq!(call(Do::Refuse), Err("REFUSED probe/b: no".to_owned()));
+    assert_eq!(call(Do::Refuse), Err("REFUSED probe/b: its handler refuses: no".to_owned()));
     call(note("2")).unwrap();
     assert_eq!([keys.notes("a"), keys.notes("b")], [["1"], ["2"]]);
 }

@@ -13,7 +13,7 @@ use simpledynamo_actors::{
     messages::{DECLINED_JOB, RouteNotification},
 };
 use simpledynamo_data::{
-    common::splitmix,
+    common::{failure::STORED_CHARS_MAX, splitmix},
     entity::{
         DeliveryKind, DeliveryOutcome, DeliveryReport,
         jobs::{self, JobEnd, LeasedJob},
@@ -37,7 +37,6 @@ const LEASE: Duration = Duration::from_secs(10);
 const ANSWER_TIME_MAX: Duration = Duration::from_mins(5);
 /// The first and the longest pause between these repetitions.
 const ANSWER_PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
-const REASON_CHARS_MAX: usize = 1_000;
 
 struct JobTry<'a> {
     worker: &'a JobWorker,
@@ -113,7 +112,7 @@ impl JobTry<'_> {
             Err(JobError { reason, next: NextTry::Never }) => (JobEnd::Refused, Err(reason)),
             Err(error) => return self.failed(error),
         };
-        let payload = payload.map_err(|why| format!("{why:.REASON_CHARS_MAX$}"));
+        let payload = payload.map_err(|why| format!("{why:.STORED_CHARS_MAX$}"));
         let bytes = payload.as_deref().unwrap_or_else(|why| why.as_bytes());
         let body = jobs::answer_body(self.key, end, bytes, self.attempt());
         match (self.while_leased(self.answer(&body)).await, payload) {
@@ -252,7 +251,7 @@ impl JobTry<'_> {
             format!("{id}: the job \"{name}\" failed (attempt {attempt}) and {next}: {reason}")
         });
         let lease = self.lease.get();
-        let short = format!("{reason:.REASON_CHARS_MAX$}");
+        let short = format!("{reason:.STORED_CHARS_MAX$}");
         let (outcome, command) = match next {
             Some(next) => (SpanOutcome::Failed, jobs::postpone_after(&short, key, lease, next)),
             None => (SpanOutcome::DeadLetter, jobs::bury(key, lease, &short)),

@@ -17,7 +17,7 @@ use simpledynamo_actors::entity::{
     workflow::{RunState, RunStatus, RunSummary, messages::SendSignal},
 };
 use simpledynamo_data::{
-    common::failure::{FailureKind, FailureText},
+    common::failure::{FailureKind, Refusal},
     entity::EntitySnapshot,
     value::database::Database,
 };
@@ -136,10 +136,7 @@ async fn end_of(cluster: &Cluster, run: &RunKey) -> Result<RunState, Failure> {
     loop {
         let reply = watch(cluster, run, seen).await.and_then(|reply| match &reply {
             Reply::Error(text)
-                if matches!(
-                    FailureText::read(text).kind(),
-                    Busy | Unavailable | OutcomeUnknown
-                ) =>
+                if matches!(Refusal::parse(text).kind, Busy | Unavailable | OutcomeUnknown) =>
             {
                 Err(Failure::new(text))
             }

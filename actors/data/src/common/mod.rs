@@ -5,6 +5,7 @@ pub mod args;
 pub mod error_code;
 pub mod failure;
 pub mod glob;
+mod legacy;
 pub(crate) mod long_double;
 pub mod number;
 pub mod sentinel_channels;

@@ -69,7 +69,7 @@ mod tests {
                 assert_eq!(Decline::parse(&decline.clone().into_error()), Some(decline));
             }
             let refusal = HandlerRefusal::new("cart", text, text, RefusalCause::Deliberate);
-            assert_eq!(Decline::parse(&refusal.text), None);
+            assert_eq!(Decline::parse(&refusal.error.to_string()), None);
         }
     }
 }

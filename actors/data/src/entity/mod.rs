@@ -6,7 +6,6 @@
 //! the new state is replicated like any other value.
 
 use crate::{
-    common::failure,
     operation::{Command, TypedCommand},
     types::{StoredEntity, packed},
     value::{Datum, Key, Value, WallMillis},
@@ -36,7 +35,7 @@ mod snapshot;
 pub mod subscriptions;
 pub mod topics;
 
-pub use crate::common::failure::{DISABLED, FailureKind, UNKNOWN_AT_NODE};
+pub use crate::common::failure::{FailureKind, Refusal, UNKNOWN_AT_NODE};
 pub use crate::types::{
     MessageStats,
     delivery_kind::DeliveryKind,
@@ -44,8 +43,8 @@ pub use crate::types::{
     interner::Interner,
     registry::{
         BodyForm, EndChange, EntitySummary, EntityType, EntityTypes, Handled, Handler,
-        HandlerRefusal, Handling, HandlingError, MessageType, NewSubscription, RefusalCause,
-        Waiter, names,
+        HandlerInput, HandlerRefusal, Handling, HandlingError, MessageType, NewSubscription,
+        RefusalCause, Waiter, names,
     },
     span_id::SpanId,
 };
@@ -243,7 +242,7 @@ pub fn traced(command: Command, span: SpanId) -> Command {
 
 /// The error for a message that no replica of the entity knows.
 #[must_use]
-pub fn unknown_message(key: &[u8], message: &[u8], known: EntityTypes) -> String {
+pub fn unknown_message(key: &[u8], message: &[u8], known: EntityTypes) -> Refusal {
     let advice = match names(key).and_then(|(type_name, _)| known.find(type_name)) {
         Some(kind) if kind.message(message).is_none() => {
             let messages = Vec::from_iter(kind.messages.iter().map(|message| message.name));
@@ -257,7 +256,7 @@ pub fn unknown_message(key: &[u8], message: &[u8], known: EntityTypes) -> String
         }
     };
     let (key, message) = (Key::from(key), Key::from(message));
-    failure::at_entity(key, format!("{} with a message {message}; {advice}", failure::UNKNOWN_TYPE))
+    Refusal::at(key, FailureKind::UnknownType, format_args!(" with a message {message}; {advice}"))
 }
 
 /// The argument for [`wake`] and [`deliver`] that makes a dead letter of a message that the

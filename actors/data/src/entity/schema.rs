@@ -36,8 +36,3 @@ pub(crate) fn join(value: &[u8], schema: &[u8]) -> Option<Vec<u8>> {
 pub(crate) fn strip(body: &Bytes) -> Bytes {
     body.slice(..split(body).map_or(body.len(), |(value, _)| value.len()))
 }
-
-/// A refusal names these as what a type lacks, and so does `/status`.
-pub const LACKED_OPTION: &str = "an Option";
-pub const LACKED_INTEGER: &str = "a wider integer";
-pub const LACKED_WORKFLOW: &str = "a higher version of its workflow";

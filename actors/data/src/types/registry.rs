@@ -7,10 +7,7 @@ use super::{
     tables::{LoadedRows, RowQuery, TableChanges},
 };
 use crate::{
-    common::{
-        args::Failure,
-        failure::{self, FailureText},
-    },
+    common::failure::{FailureKind, Refusal},
     value::{Datum, WallMillis},
 };
 use bytes::Bytes;
@@ -172,28 +169,38 @@ impl MessageStats {
     }
 }
 
-/// The refusal of a message.
-#[derive(Clone, Debug, PartialEq)]
+/// The refusal of a message, with the cause by which the node decides on further tries.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HandlerRefusal {
     /// The error for the caller.
-    pub text: Failure,
+    pub error: Refusal,
     pub cause: RefusalCause,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RefusalCause {
     /// The handler has decided to refuse the message.
     Deliberate,
     /// A later try may succeed, for example with another state.
     Failure,
+    /// Like `Failure`, after a panic of the program's code.
+    Panic,
     /// Further tries are futile or dangerous.
     Permanent,
     /// A value has a field, a variant, an `Option` or an integer range that this program lacks. A
-    /// newer one may have it.
-    UnknownName,
-    /// A state, row or message cannot be decoded for another reason. It may be garbage, but another
-    /// program may also read it.
-    Undecodable,
+    /// newer one may have it. `/status` shows `lacked`, which must therefore quote no user's data.
+    UnknownName { input: HandlerInput, lacked: String },
+    /// A value cannot be decoded for another reason. It may be garbage, but another program may also
+    /// read it.
+    Undecodable(HandlerInput),
+}
+
+/// A value that a handler decodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HandlerInput {
+    Message,
+    State,
+    Row,
 }
 
 impl HandlerRefusal {
@@ -204,30 +211,31 @@ impl HandlerRefusal {
         why: impl fmt::Display,
         cause: RefusalCause,
     ) -> HandlerRefusal {
-        let key = format!("{type_name}/{name}");
-        let text = match cause {
-            RefusalCause::Deliberate => failure::refusal(key, &why.to_string()),
-            RefusalCause::Failure
-            | RefusalCause::Permanent
-            | RefusalCause::UnknownName
-            | RefusalCause::Undecodable => failure::handler_failure(key, &why.to_string()),
-        };
-        HandlerRefusal { text: text.into(), cause }
+        let is_deliberate = cause == RefusalCause::Deliberate;
+        let kind = if is_deliberate { FailureKind::Refused } else { FailureKind::HandlerFailed };
+        HandlerRefusal { error: Refusal::at(format_args!("{type_name}/{name}"), kind, why), cause }
     }
 
-    /// Whether the program cannot decode the entity's state or one of its rows.
-    pub(crate) fn is_of_stored_value(&self) -> bool {
-        let is_stored =
-            |why: &str| ["its state of ", "a row of "].iter().any(|it| why.starts_with(it));
-        self.cause == RefusalCause::Undecodable
-            && matches!(FailureText::read(&self.text), FailureText::HandlerFailure(why) if is_stored(why))
+    /// The failure of a stored message whose command has ended with this error.
+    pub(crate) fn of_error(text: &str) -> HandlerRefusal {
+        HandlerRefusal { error: Refusal::parse(text).into_owned(), cause: RefusalCause::Failure }
+    }
+
+    /// The value that the program cannot decode, if that is the cause.
+    #[must_use]
+    pub fn unreadable(&self) -> Option<HandlerInput> {
+        use RefusalCause::{Deliberate, Failure, Panic, Permanent, Undecodable, UnknownName};
+        match self.cause {
+            UnknownName { input, .. } | Undecodable(input) => Some(input),
+            Deliberate | Failure | Panic | Permanent => None,
+        }
     }
 
     /// Whether the program is at fault, and neither its caller nor an unfinished deploy.
-    #[doc(hidden)]
     #[must_use]
     pub fn is_fault_of_program(&self) -> bool {
-        self.cause == RefusalCause::Failure || self.is_of_stored_value()
+        use RefusalCause::{Failure, Panic, Undecodable};
+        matches!(self.cause, Failure | Panic | Undecodable(HandlerInput::State | HandlerInput::Row))
     }
 }
 

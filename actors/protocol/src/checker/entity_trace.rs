@@ -7,8 +7,8 @@ use crate::record::Key;
 use bytes::Bytes;
 use simpledynamo_data::{
     entity::{
-        self, BodyForm, DeliveryKind, EntityType, EntityTypes, Handled, Handling, HandlingError,
-        MessageType, SpanId, Waiter, jobs,
+        self, BodyForm, DeliveryKind, EntityType, EntityTypes, Handled, HandlerRefusal, Handling,
+        HandlingError, MessageType, SpanId, Waiter, jobs,
     },
     types::tables::{LoadedRows, MemoryTables, TableChanges},
     value::WallMillis,
@@ -82,6 +82,7 @@ pub struct HandlerRun {
     pub ends_at: Option<WallMillis>,
     /// The reply, or the reason for the refusal.
     pub reply: Result<Bytes, String>,
+    pub refusal: Option<HandlerRefusal>,
     pub caused: Vec<CausedMessage>,
 }
 
@@ -123,7 +124,7 @@ impl HandlerRun {
         let nothing = Handled::default();
         let (handled, reply) = match result {
             Ok(handled) => (handled, Ok(Bytes::copy_from_slice(&handled.reply))),
-            Err(HandlingError::Refused(refusal)) => (&nothing, Err(refusal.text.to_string())),
+            Err(HandlingError::Refused(refusal)) => (&nothing, Err(refusal)),
             Err(HandlingError::Newer | HandlingError::Slow | HandlingError::NeedsRows(_)) => {
                 return None;
             }
@@ -156,7 +157,8 @@ impl HandlerRun {
             loaded: handling.rows.cloned(),
             changes: handled.rows.clone(),
             ends_at: handled.end_change.time(),
-            reply,
+            refusal: reply.as_ref().err().copied().cloned(),
+            reply: reply.map_err(|refusal| refusal.error.to_string()),
             caused: caused.collect(),
         })
     }

@@ -49,7 +49,7 @@ pub(in crate::entity) fn read_json<T: DeserializeOwned>(json: &[u8]) -> Decoded<
     let notes = Notes::default();
     let value = T::deserialize(Place { notes: &notes, field: "" }.adapt(&mut input));
     let value = value.map_err(|why| match why.fault {
-        Fault::NeedsOtherProgram => why,
+        Fault::NeedsOtherProgram(_) => why,
         _ => DecodeError::new(why),
     })?;
     input.end().map_err(DecodeError::new)?;
@@ -95,7 +95,7 @@ impl<'a, 'de> Place<'a, 'de> {
 
     #[cold]
     fn format_error<E: Error>(self, why: &DecodeError) -> E {
-        self.notes.fault.set(why.fault);
+        self.notes.fault.set(why.fault.clone());
         E::custom(why)
     }
 

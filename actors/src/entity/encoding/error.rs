@@ -4,11 +4,13 @@
 
 use postcard::{DeserializerError, UnexpectedEnd};
 use serde::de::{self, Unexpected, value::Error as SerdeError};
-use simpledynamo_data::entity::{
-    RefusalCause,
-    schema::{LACKED_INTEGER, LACKED_OPTION},
-};
+use simpledynamo_data::entity::{HandlerInput, RefusalCause};
 use std::fmt;
+
+const OPTION: &str = "an Option";
+const WIDER_INTEGER: &str = "a wider integer";
+/// A lacked name is cut to this many characters, because a client can send any name.
+const NAME_CHARS_MAX: usize = 64;
 
 #[derive(Debug)]
 pub(in crate::entity) struct DecodeError {
@@ -19,11 +21,10 @@ pub(in crate::entity) struct DecodeError {
 }
 
 /// The kind of an error. Each carrier decides which kinds become [`Fault::NeedsOtherProgram`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::entity) enum Fault {
-    /// A compatible edit of the type explains the value. `/status` quotes the text's first name in
-    /// backticks, so no user's data may precede that.
-    NeedsOtherProgram,
+    /// A compatible edit of the type explains the value. `/status` shows what the type lacks.
+    NeedsOtherProgram(String),
     MissingField(&'static str),
     /// The type wants a plain value, and gets an `Option`.
     Option,
@@ -39,19 +40,29 @@ impl DecodeError {
         DecodeError { text: text.to_string(), fault: Fault::Other, would_misread: false }
     }
 
-    pub(in crate::entity) fn needs_other_program(text: impl fmt::Display) -> DecodeError {
-        DecodeError { fault: Fault::NeedsOtherProgram, ..DecodeError::new(text) }
+    pub(in crate::entity) fn needs_other_program(
+        lacked: &str,
+        text: impl fmt::Display,
+    ) -> DecodeError {
+        DecodeError { fault: Fault::NeedsOtherProgram(lacked.to_owned()), ..DecodeError::new(text) }
     }
 
-    pub(in crate::entity) fn cause(&self) -> RefusalCause {
-        match self.fault {
-            Fault::NeedsOtherProgram => RefusalCause::UnknownName,
-            _ => RefusalCause::Undecodable,
+    pub(in crate::entity) fn cause(&self, input: HandlerInput) -> RefusalCause {
+        match &self.fault {
+            Fault::NeedsOtherProgram(lacked) => {
+                RefusalCause::UnknownName { input, lacked: lacked.clone() }
+            }
+            _ => RefusalCause::Undecodable(input),
         }
     }
 
     pub(super) fn unknown(what: &str, name: &str) -> DecodeError {
-        DecodeError::needs_other_program(format_args!("the type lacks the stored {what} `{name}`"))
+        DecodeError::unknown_name(name, format_args!("the type lacks the stored {what} `{name}`"))
+    }
+
+    fn unknown_name(name: &str, text: impl fmt::Display) -> DecodeError {
+        let lacked = format!("the field or variant `{name:.NAME_CHARS_MAX$}`");
+        DecodeError::needs_other_program(&lacked, text)
     }
 
     pub(super) fn too_wide(wanted: &dyn de::Expected) -> DecodeError {
@@ -80,9 +91,9 @@ impl DecodeError {
     /// Classifies an error in a value with a schema. `field` is empty outside of any field.
     pub(super) fn in_postcard(self, field: &str) -> DecodeError {
         match self.fault {
-            Fault::NeedsOtherProgram => self,
-            Fault::Option => self.lacking(LACKED_OPTION, field),
-            Fault::IntegerTooWide => self.lacking(LACKED_INTEGER, field),
+            Fault::NeedsOtherProgram(_) => self,
+            Fault::Option => self.lacking(OPTION, field),
+            Fault::IntegerTooWide => self.lacking(WIDER_INTEGER, field),
             _ if field.is_empty() => self,
             _ => DecodeError { text: format!("in `{field}`: {self}"), fault: Fault::Other, ..self },
         }
@@ -91,20 +102,21 @@ impl DecodeError {
     /// The same for MessagePack.
     pub(super) fn in_message_pack(self, field: &str) -> DecodeError {
         match self.fault {
-            Fault::Option | Fault::Null => self.lacking(LACKED_OPTION, field),
+            Fault::Option | Fault::Null => self.lacking(OPTION, field),
             // `skip_serializing_if` leaves out a `None`.
-            Fault::MissingField(missing) => self.lacking(LACKED_OPTION, missing),
-            Fault::IntegerTooWide => self.lacking(LACKED_INTEGER, field),
-            Fault::NeedsOtherProgram | Fault::Other => self,
+            Fault::MissingField(missing) => self.lacking(OPTION, missing),
+            Fault::IntegerTooWide => self.lacking(WIDER_INTEGER, field),
+            Fault::NeedsOtherProgram(_) | Fault::Other => self,
         }
     }
 
     fn lacking(self, lacked: &str, field: &str) -> DecodeError {
-        let text = match field {
-            "" => format!("the type lacks {lacked}: {self}"),
-            _ => format!("the type lacks {lacked} in `{field}`: {self}"),
+        let lacked = match field {
+            "" => lacked.to_owned(),
+            _ => format!("{lacked} in `{field:.NAME_CHARS_MAX$}`"),
         };
-        DecodeError { text, fault: Fault::NeedsOtherProgram, ..self }
+        let text = format!("the type lacks {lacked}: {self}");
+        DecodeError { text, fault: Fault::NeedsOtherProgram(lacked), ..self }
     }
 }
 
@@ -119,11 +131,11 @@ impl de::Error for DecodeError {
     }
 
     fn unknown_field(name: &str, known: &'static [&'static str]) -> DecodeError {
-        DecodeError::needs_other_program(SerdeError::unknown_field(name, known))
+        DecodeError::unknown_name(name, SerdeError::unknown_field(name, known))
     }
 
     fn unknown_variant(name: &str, known: &'static [&'static str]) -> DecodeError {
-        DecodeError::needs_other_program(SerdeError::unknown_variant(name, known))
+        DecodeError::unknown_name(name, SerdeError::unknown_variant(name, known))
     }
 
     fn invalid_type(stored: Unexpected<'_>, wanted: &dyn de::Expected) -> DecodeError {

@@ -203,7 +203,7 @@ fn struct_error(why: DecodeError, stored: &Shape<'_>, fields: &[&str]) -> Decode
     let has_moved = (stored.parts.iter())
         .any(|it| fields.contains(&it.name) && fields.get(it.index) != Some(&it.name));
     let would_misread = why.would_misread || has_moved;
-    let why = match (why.fault, stored.parts.iter().find(|it| !fields.contains(&it.name))) {
+    let why = match (&why.fault, stored.parts.iter().find(|it| !fields.contains(&it.name))) {
         // The dropped field may be the missing one under a new name.
         (Fault::MissingField(_), Some(dropped)) => DecodeError::unknown("field", dropped.name),
         (Fault::MissingField(name), None) => DecodeError::new(format!(

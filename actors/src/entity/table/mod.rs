@@ -132,7 +132,6 @@ impl<K: TableKey, V: Serialize + DeserializeOwned> Table<K, V> {
 
     pub(super) fn decode(self, key: &[u8], row: &[u8]) -> Result<(K, V), DecodeError> {
         let Table { name, version, from_older, .. } = self;
-        // `/status` quotes the first name in backticks, so a key must not precede it.
         let failure = |why: &dyn fmt::Display| {
             let key = self.key_type().show(key);
             format!("a row of the table {name} cannot be read: {why} (key {key:.200})")
@@ -144,7 +143,7 @@ impl<K: TableKey, V: Serialize + DeserializeOwned> Table<K, V> {
                 let text = format!(
                     "a row of the table {name} has version {stored}, and this program {version}: start the newer program"
                 );
-                Err(DecodeError::needs_other_program(text))
+                Err(DecodeError::needs_other_program("a newer version of a row", text))
             }
             (stored, value) if stored < version => from_older(stored, value).ok_or_else(|| {
                 DecodeError::new(failure(&format_args!("version {stored} has no migration")))

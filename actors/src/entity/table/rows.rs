@@ -6,7 +6,7 @@ use super::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_data::{
-    entity::RefusalCause,
+    entity::{HandlerInput, RefusalCause},
     types::tables::{ReadBudget, Row, RowQuery, TableAccess},
     value::Value,
 };
@@ -148,7 +148,7 @@ impl<K: TableKey, V: Serialize + DeserializeOwned> Rows<K, V> {
     fn decode(&self, rows: Vec<Row>) -> Loaded<Vec<(K, V)>> {
         let decoded = rows.into_iter().map(|(key, row)| {
             let decoded = self.table.decode(&key, &row);
-            decoded.map_err(|why| self.run.fail(why.to_string(), why.cause()))
+            decoded.map_err(|why| self.run.fail(why.to_string(), why.cause(HandlerInput::Row)))
         });
         decoded.collect()
     }

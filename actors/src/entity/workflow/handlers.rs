@@ -11,7 +11,7 @@ use super::{
 use crate::entity::{Cx, Handle, JobAnswer, Loaded, Look, job::EncodedJobAnswer};
 use bytes::Bytes;
 use serde::de::IgnoredAny;
-use simpledynamo_data::{common::failure::FailureText, types::tables::is_valid_name};
+use simpledynamo_data::{entity::Refusal, types::tables::is_valid_name};
 
 /// The most entities and runs that wait for one run.
 const WAITERS_MAX: usize = 1_000;
@@ -148,7 +148,7 @@ impl<W: Workflow> Handle<EncodedJobAnswer> for Run<W> {
 impl<W: Workflow> Handle<Replied> for Run<W> {
     type Reply = ();
     fn try_handle(&mut self, Replied { tag, reply, .. }: Replied, cx: &mut Cx<Self>) -> Loaded<()> {
-        let result = reply.map_err(|why| match FailureText::read(&why).refusal() {
+        let result = reply.map_err(|why| match Refusal::parse(&why).handlers_text() {
             Some(own) => WorkflowError::of_kind(WorkflowErrorKind::Refused, own),
             None => WorkflowError::new(why),
         });

@@ -12,9 +12,7 @@ use super::{
 };
 use crate::entity::{Cx, JobId, Takes, job::EncodedJobAnswer};
 use bytes::Bytes;
-use simpledynamo_data::entity::{
-    DeliveryKind, OutgoingMessage, TAG_SEPARATOR, schema::LACKED_WORKFLOW,
-};
+use simpledynamo_data::entity::{DeliveryKind, OutgoingMessage, TAG_SEPARATOR};
 use std::{cell::RefCell, mem::take, rc::Rc, time::Duration};
 
 /// The run's only timer, apart from its end: the next deadline, or the next try while it is stuck.
@@ -48,7 +46,8 @@ impl<W: Workflow> Run<W> {
     ) {
         if self.state.version > W::VERSION {
             let (version, own) = (self.state.version, W::VERSION);
-            return cx.decline(format!("it needs {LACKED_WORKFLOW}: {version}, and not {own}"));
+            let lacked = "a higher version of its workflow";
+            return cx.decline(lacked, format!("it needs {lacked}: {version}, and not {own}"));
         }
         // The message's own result commits whatever the function does.
         journal.store(cx);

@@ -12,7 +12,6 @@ use super::{
 };
 use crate::{
     commands::execution::{CommandResult, Execution, Stop},
-    common::failure,
     entity::{
         self, BACKOFF, BodyForm, DeadLetter, DeadLetterPayload, Decline, DeliveryKind,
         DeliveryOutcome, DeliveryReport, HandlerRefusal, RefusalCause, SpanId, heads,
@@ -29,8 +28,6 @@ use std::rc::Rc;
 const TIMERS_PER_WAKE: usize = 64;
 /// The same for the rows that their handlers write.
 const ROW_BYTES_PER_WAKE: usize = 256 * 1024;
-/// Errors are cut to this many characters, because a panic message can have any length.
-const REASON_CHARS_MAX: usize = 1_000;
 
 /// How a command treats a message that this node's program cannot handle.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -54,7 +51,7 @@ impl TryMode {
 }
 
 fn would_fail(refusal: &HandlerRefusal) -> Stop {
-    Decline::WouldFail(shortened(&refusal.text).into()).into_error().into()
+    Decline::WouldFail(refusal.error.shortened().into()).into_error().into()
 }
 
 pub(super) fn is_decline(stop: &Stop) -> bool {
@@ -73,18 +70,19 @@ pub(super) fn try_message(
 ) -> Result<HandlingResult, Stop> {
     let is_forced = mode == TryMode::Forced;
     match receiver.and_then(|entity| handle(exec, &entity, incoming)) {
-        Err(Stop::Error(text)) => Ok(Err(HandlerRefusal { text, cause: RefusalCause::Failure })),
+        Err(Stop::Error(text)) => Ok(Err(HandlerRefusal::of_error(&text))),
         Err(Stop::Unsupported) if is_forced => {
-            let text =
-                entity::unknown_message(incoming.key, incoming.message, exec.context().entities)
-                    .into();
-            Ok(Err(HandlerRefusal { text, cause: RefusalCause::Permanent }))
+            let known = exec.context().entities;
+            let error = entity::unknown_message(incoming.key, incoming.message, known);
+            Ok(Err(HandlerRefusal { error, cause: RefusalCause::Permanent }))
         }
-        Ok(Err(refusal)) if refusal.cause == RefusalCause::UnknownName => {
+        Ok(Err(refusal)) if matches!(refusal.cause, RefusalCause::UnknownName { .. }) => {
             let refusal = HandlerRefusal { cause: RefusalCause::Permanent, ..refusal };
             if is_forced { Ok(Err(refusal)) } else { Err(Stop::Unsupported) }
         }
-        Ok(Err(it)) if it.cause == RefusalCause::Undecodable && mode == TryMode::Tentative => {
+        Ok(Err(it))
+            if matches!(it.cause, RefusalCause::Undecodable(_)) && mode == TryMode::Tentative =>
+        {
             Err(would_fail(&it))
         }
         result => result,
@@ -97,10 +95,6 @@ pub(super) fn backoff(delivery: DeliveryState, refusal: &HandlerRefusal) -> Opti
         return None;
     }
     BACKOFF.get(usize::try_from(delivery.failures).ok()?).copied()
-}
-
-pub(super) fn shortened(reason: &str) -> String {
-    failure::shortened(reason, REASON_CHARS_MAX)
 }
 
 /// Describes a try of a message that `key` has stored.
@@ -230,7 +224,7 @@ fn fire(
         }
         Err(refusal) => refusal,
     };
-    letter.reason = shortened(&refusal.text);
+    letter.reason = refusal.error.shortened();
     if let Some(pause) = backoff(delivery, &refusal) {
         timer.delivery.failures += 1;
         entity.set_timer(Timer { at: now + pause, ..timer });

@@ -6,10 +6,9 @@ use super::{
 };
 use crate::{
     commands::execution::{Execution, Stop},
-    common::failure::FailureText,
     entity::{
-        self, BACKOFF, BodyForm, DeliveryKind, HandlerRefusal, Handling, HandlingError,
-        RefusalCause, SpanId, TAG_SEPARATOR, Waiter,
+        self, BACKOFF, BodyForm, DeliveryKind, HandlerInput, HandlerRefusal, Handling,
+        HandlingError, RefusalCause, SpanId, TAG_SEPARATOR, Waiter,
     },
     types::{
         entity::{OutgoingMessage, StoredEntity},
@@ -18,9 +17,6 @@ use crate::{
 };
 use bytes::Bytes;
 use std::rc::Rc;
-
-/// An unknown name is cut to this many characters, because a client can send any name.
-const NAME_CHARS_MAX: usize = 64;
 
 pub(super) struct Incoming<'a> {
     pub(super) key: &'a [u8],
@@ -109,15 +105,17 @@ pub(super) fn handle(
             return refused(("it asks for rows, and has none".to_owned(), RefusalCause::Failure));
         }
         Err(HandlingError::Newer) => {
-            message.figures.note_unreadable(handling.now, format!("version {}", entity.version));
-            let text = entity::unknown_message(key, incoming.message, entities).into();
-            return Ok(Err(HandlerRefusal { text, cause: RefusalCause::UnknownName }));
+            let lacked = format!("version {}", entity.version);
+            message.figures.note_unreadable(handling.now, lacked.clone());
+            let error = entity::unknown_message(key, incoming.message, entities);
+            let cause = RefusalCause::UnknownName { input: HandlerInput::State, lacked };
+            return Ok(Err(HandlerRefusal { error, cause }));
         }
         Err(HandlingError::Slow) => return Err(Stop::Standalone),
         Err(HandlingError::Refused(refusal)) => {
-            if refusal.cause == RefusalCause::UnknownName {
-                message.figures.note_unreadable(handling.now, unknown_name(&refusal));
-            } else if refusal.is_of_stored_value() {
+            if let RefusalCause::UnknownName { lacked, .. } = &refusal.cause {
+                message.figures.note_unreadable(handling.now, lacked.clone());
+            } else if let Some(HandlerInput::State | HandlerInput::Row) = refusal.unreadable() {
                 message.figures.note_unreadable(handling.now, LACKED_MIGRATION.to_owned());
             }
             return Ok(Err(refusal));
@@ -147,28 +145,6 @@ pub(super) fn handle(
 
 /// Only the log has the decoder's error, which can quote the value.
 const LACKED_MIGRATION: &str = "a default or a migration for a stored value; see its log";
-
-/// The part of a type that a refusal names as lacking. `/status` needs no permission to read keys,
-/// so the entity's name and all that follows the first quoted name are left out.
-fn unknown_name(refusal: &HandlerRefusal) -> String {
-    use crate::entity::schema::{LACKED_INTEGER, LACKED_OPTION, LACKED_WORKFLOW};
-    let why = match FailureText::read(&refusal.text) {
-        FailureText::HandlerFailure(why) => why,
-        _ => "",
-    };
-    let mut parts = why.split('`');
-    let before = parts.next().unwrap_or_default();
-    let lacked =
-        [LACKED_OPTION, LACKED_INTEGER, LACKED_WORKFLOW].into_iter().find(|it| before.contains(it));
-    match (lacked, parts.next()) {
-        (Some(lacked), Some(name)) if before.ends_with(&format!("{lacked} in ")) => {
-            format!("{lacked} in `{name:.NAME_CHARS_MAX$}`")
-        }
-        (Some(lacked), _) => lacked.to_owned(),
-        (None, Some(name)) => format!("the field or variant `{name:.NAME_CHARS_MAX$}`"),
-        (None, None) => "a newer version of a row".to_owned(),
-    }
-}
 
 /// Builds the message that brings an ask's result back. The body is that of `Answer`, in postcard.
 pub(super) fn answer_to(

@@ -13,8 +13,7 @@ use super::{
 };
 use crate::{
     commands::execution::{Execution, Stop},
-    common::failure,
-    entity::{Invocation, field_digest::FieldDigest, producer},
+    entity::{FailureKind, Invocation, Refusal, field_digest::FieldDigest, producer},
     frame::Frame,
     types::{
         KeyData, LiveKey,
@@ -127,8 +126,9 @@ pub(super) fn earlier_reply(
                 return Ok(Some(reply));
             }
             let id = Key::from(&id[..]);
-            let reason = format!("{}\"{id}\": each message needs its own id", failure::ID_REUSED);
-            Err(failure::at_entity(Key::from(key), reason).into())
+            let reason = format!("\"{id}\": each message needs its own id");
+            let refusal = Refusal::at(Key::from(key), FailureKind::IdempotencyKeyReused, reason);
+            Err(refusal.to_string().into())
         }
         None => Ok(None),
     }

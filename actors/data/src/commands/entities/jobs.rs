@@ -2,13 +2,13 @@
 
 use super::{
     arity_error, dead_letters,
-    delivery::{TryMode, describe, is_decline, shortened, stored_message, try_message},
+    delivery::{TryMode, describe, is_decline, stored_message, try_message},
     effects::{exceeded_limit, span_of_write},
     handling::{Incoming, load, store},
 };
 use crate::{
     commands::execution::{CommandResult, Execution, Stop},
-    common::{args::SYNTAX, error_code::ErrorCode, number::integer},
+    common::{args::SYNTAX, error_code::ErrorCode, failure::STORED_CHARS_MAX, number::integer},
     entity::{
         DeadLetter, DeadLetterPayload, DeliveryKind, DeliveryOutcome, DeliveryReport, SpanId,
         jobs::{self, JobEnd, JobRequest, LeasedJob, STORED_ANSWER, answer_body},
@@ -84,7 +84,7 @@ pub(super) fn bury(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         to: key.clone(),
         message: key.slice_ref(name.as_bytes()),
         payload: DeadLetterPayload::Retryable(job.input),
-        reason: shortened(&String::from_utf8_lossy(reason)),
+        reason: format!("{:.STORED_CHARS_MAX$}", String::from_utf8_lossy(reason)),
         tries: job.tries,
         at: exec.wall(),
         span: if span == SpanId::NONE { span_of_write(exec, key)? } else { span },
@@ -218,7 +218,7 @@ pub(super) fn answer(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
             store(exec, key, next.unwrap_or(entity))?;
             return Ok(DeliveryReport { outcome: DeliveryOutcome::Handled, letter }.into_frame());
         }
-        Ok(Err(refusal)) => letter.reason = shortened(&refusal.text),
+        Ok(Err(refusal)) => letter.reason = refusal.error.shortened(),
         Err(stop) if is_decline(&stop) => letter.reason = "it waits for another node".to_owned(),
         Err(stop) => return Err(stop),
     }

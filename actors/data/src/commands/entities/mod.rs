@@ -27,6 +27,7 @@ use crate::{
         execution::{CommandResult, Execution},
         spec::{CommandHandler, CommandSpec, reader, writer},
     },
+    common::args::Failure,
     entity::{
         ASK, ATOMIC, BURY, CALL, DELETE, DELIVER, EXISTS, EntitySnapshot, Invocation, LOOK,
         POSTPONE, RETRY, ROWS, STATE, SpanId, WAKE, fencing::FENCED, invocation, producer,
@@ -112,12 +113,13 @@ fn ask(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 
 /// Ends a client's command at a refusal. Only a transaction declines a message, because the caller's
 /// node then asks the other nodes. A coordinator leaves the message to the next replica or the caller.
-fn stop_at(exec: &Execution, HandlerRefusal { text, cause }: HandlerRefusal) -> Stop {
+fn stop_at(exec: &Execution, HandlerRefusal { error, cause }: HandlerRefusal) -> Stop {
+    let text = Failure::from(error.to_string());
     match (cause, exec.database().is_ok()) {
-        (RefusalCause::UnknownName, false) => Stop::Unsupported,
-        (RefusalCause::Undecodable, false) => Stop::Standalone,
-        (RefusalCause::UnknownName, true) => Decline::NewerValue(text).into_error().into(),
-        (RefusalCause::Undecodable, true) => Decline::WouldFail(text).into_error().into(),
+        (RefusalCause::UnknownName { .. }, false) => Stop::Unsupported,
+        (RefusalCause::Undecodable(_), false) => Stop::Standalone,
+        (RefusalCause::UnknownName { .. }, true) => Decline::NewerValue(text).into_error().into(),
+        (RefusalCause::Undecodable(_), true) => Decline::WouldFail(text).into_error().into(),
         _ => text.into(),
     }
 }

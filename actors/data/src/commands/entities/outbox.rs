@@ -8,9 +8,7 @@ use super::{
     handling::{answer_to, is_known, load, store},
 };
 use super::{
-    delivery::{
-        TryMode, backoff, describe, give_up, is_decline, shortened, stored_message, try_message,
-    },
+    delivery::{TryMode, backoff, describe, give_up, is_decline, stored_message, try_message},
     jobs::deliver as deliver_to_job,
     topics::append,
 };
@@ -254,7 +252,7 @@ impl Batch<'_> {
         let Some(refusal) = refusal else {
             return Ok(Some(DeliveryReport { outcome: DeliveryOutcome::Handled, letter }));
         };
-        letter.reason = shortened(&refusal.text);
+        letter.reason = refusal.error.shortened();
         after_refusal(exec, (self.key, &mut self.sender), (index, outgoing), &refusal, letter)
             .map(Some)
     }
@@ -295,7 +293,7 @@ fn publish(
 ) -> Result<Option<HandlerRefusal>, Stop> {
     let (retention, json) = topics::retention_and_json(&outgoing.body).unwrap_or_default();
     match exec.within(Database::ZERO, |exec| append(exec, &outgoing.to, &retention, json)) {
-        Err(Stop::Error(text)) => Ok(Some(HandlerRefusal { text, cause: RefusalCause::Failure })),
+        Err(Stop::Error(text)) => Ok(Some(HandlerRefusal::of_error(&text))),
         result => result.map(|_| None),
     }
 }

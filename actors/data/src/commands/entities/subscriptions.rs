@@ -5,9 +5,7 @@
 
 use super::{
     arity_error,
-    delivery::{
-        TryMode, backoff, describe, give_up, is_decline, shortened, stored_message, try_message,
-    },
+    delivery::{TryMode, backoff, describe, give_up, is_decline, stored_message, try_message},
     handling::{is_known, load, store},
     outbox::{BYTES_MAX, TIME_MAX},
 };
@@ -133,7 +131,7 @@ impl Subscriber<'_> {
             Err(refusal) => refusal,
         };
         let place = format!("{} at position {}", Key::from(&topic[..]), event.position);
-        letter.reason = format!("{} ({place})", shortened(&refusal.text));
+        letter.reason = format!("{} ({place})", refusal.error.shortened());
         if backoff(delivery, &refusal).is_some() {
             self.subscription.delivery.failures += 1;
             store(exec, self.key, with_subscription(entity, &self.subscription))?;

@@ -2,8 +2,10 @@
 
 use super::*;
 use crate::entity::Published;
-use simpledynamo_data::entity::RefusalCause::{self, Undecodable, UnknownName};
+use simpledynamo_data::entity::{HandlerInput::Message, RefusalCause};
 use std::num::{NonZeroU8, NonZeroU64};
+
+const UNDECODABLE: RefusalCause = RefusalCause::Undecodable(Message);
 
 types! {
     struct Cart<T> { coupon: T }
@@ -34,14 +36,14 @@ fn errors<Old: DeserializeOwned + Debug>(
 #[track_caller]
 fn lacks<Old: DeserializeOwned + Debug>(value: impl Serialize + DeserializeOwned, text: &str) {
     for why in errors::<Old>(value) {
-        assert!(why.cause() == UnknownName && why.text.contains(text), "{why:?}");
+        assert!(why.cause(Message) != UNDECODABLE && why.text.contains(text), "{why:?}");
     }
 }
 
 fn cause_in_topic<M: DeserializeOwned + Debug>(json: &str) -> RefusalCause {
     let published = postcard::to_vec(&(Ok::<_, ()>(json), "", "", 1_u64)).unwrap();
-    let cause = decode_exactly::<Published<M>>(&published).unwrap_err().cause();
-    assert_eq!(read_json::<M>(json.as_bytes()).unwrap_err().cause(), cause);
+    let cause = decode_exactly::<Published<M>>(&published).unwrap_err().cause(Message);
+    assert_eq!(read_json::<M>(json.as_bytes()).unwrap_err().cause(Message), cause);
     cause
 }
 
@@ -60,9 +62,9 @@ fn an_added_or_renamed_name_needs_another_program() {
     lacks::<Order>(NewOrder::Open { note: 1 }, "lacks the stored field");
     lacks::<(u8, u8)>((1_u8, 2_u8, 3_u8), "element `2`");
     lacks::<Buffered<OldRole>>(Buffered::Cart { coupon: Role::Moderator }, "variant `Moderator`");
-    assert_eq!(cause_in_topic::<Cart<OldRole>>(r#"{"coupon": "Moderator"}"#), UnknownName);
+    assert_ne!(cause_in_topic::<Cart<OldRole>>(r#"{"coupon": "Moderator"}"#), UNDECODABLE);
     let tagged = r#"{"kind": "Cart", "coupon": "Moderator"}"#;
-    assert_eq!(cause_in_topic::<Buffered<OldRole>>(tagged), UnknownName);
+    assert_ne!(cause_in_topic::<Buffered<OldRole>>(tagged), UNDECODABLE);
 }
 
 #[test]
@@ -80,7 +82,7 @@ fn an_option_in_place_of_a_value_needs_another_program() {
     check::<Old>();
     lacks::<Buffered<u8>>(Buffered::Cart { coupon: None::<u8> }, "lacks an Option: ");
     let some = decode_exactly::<Cart<u8>>(&stored(&Cart { coupon: Some(1_u8) }));
-    assert_eq!(some.unwrap_err().cause(), UnknownName);
+    assert_ne!(some.unwrap_err().cause(Message), UNDECODABLE);
 
     types! { struct Skipping { #[serde(skip_serializing_if = "Option::is_none")] coupon: Option<u8> } }
     lacks::<Cart<u8>>(Skipping { coupon: None }, "lacks an Option in `coupon`: ");
@@ -107,14 +109,26 @@ fn the_key_of_a_map_is_not_named_as_a_field() {
 }
 
 #[test]
+fn the_cause_names_what_the_type_lacks() {
+    let lacking =
+        |lacked: &str| RefusalCause::UnknownName { input: Message, lacked: lacked.into() };
+    for why in errors::<Cart<u8>>(Cart { coupon: 256_u16 }) {
+        assert_eq!(why.cause(Message), lacking("a wider integer in `coupon`"));
+    }
+    let json = format!(r#"{{"kind": "{}"}}"#, "x".repeat(100));
+    let cause = read_json::<Buffered<u8>>(json.as_bytes()).unwrap_err().cause(Message);
+    assert_eq!(cause, lacking(&format!("the field or variant `{}`", "x".repeat(64))));
+}
+
+#[test]
 fn the_wording_of_an_error_decides_nothing() {
     for text in ["unknown variant `x`", "unknown currency", "the type lacks an Option"] {
         let plain = errors::<Cart<Currency>>(Cart { coupon: text.to_owned() });
         let buffered = errors::<Buffered<Currency>>(Buffered::Cart { coupon: text.to_owned() });
         for why in plain.iter().chain(&buffered) {
-            assert!(why.cause() == Undecodable && why.text.contains(text), "{why:?}");
+            assert!(why.cause(Message) == UNDECODABLE && why.text.contains(text), "{why:?}");
         }
-        assert_eq!(cause_in_topic::<Currency>(&format!("{text:?}")), Undecodable);
+        assert_eq!(cause_in_topic::<Currency>(&format!("{text:?}")), UNDECODABLE);
     }
 }
 
@@ -122,15 +136,15 @@ fn the_wording_of_an_error_decides_nothing() {
 fn garbage_needs_no_other_program() {
     let retyped = errors::<Cart<u8>>(Cart { coupon: "7".to_owned() });
     for why in retyped.iter().chain(&errors::<NonZeroU8>(0_u8)) {
-        assert_eq!(why.cause(), Undecodable, "{why:?}");
+        assert_eq!(why.cause(Message), UNDECODABLE, "{why:?}");
     }
     let values = ["\"7\"", "null", "256", "-1", "[", "1} 2"];
     for json in values.map(|value| format!(r#"{{"kind": "Cart", "coupon": {value}}}"#)) {
-        assert_eq!(cause_in_topic::<Cart<u8>>(&json), Undecodable, "{json}");
-        assert_eq!(cause_in_topic::<Buffered<u8>>(&json), Undecodable, "{json}");
+        assert_eq!(cause_in_topic::<Cart<u8>>(&json), UNDECODABLE, "{json}");
+        assert_eq!(cause_in_topic::<Buffered<u8>>(&json), UNDECODABLE, "{json}");
     }
     for json in ["{}", r#"{"cupon": 1}"#, "null", "[1, 2]"] {
-        assert_eq!(cause_in_topic::<Cart<u8>>(json), Undecodable, "{json}");
+        assert_eq!(cause_in_topic::<Cart<u8>>(json), UNDECODABLE, "{json}");
     }
 }
 
