@@ -273,7 +273,10 @@ fn run_case(seed: u64, totals: &mut Totals) -> Result<(), Failure> {
     totals.undecided += usize::from(!report.undecided.is_empty());
     totals.forwarded += t.traffic_by_type().get("Deliver").map_or(0, |(count, _)| *count);
     let keyed = t.ids().into_iter().filter_map(|node| t.stored(node, &key(1)));
-    totals.paged_keys += keyed.take(1).filter(|it| matches!(it.datum, simpledynamo_data::value::Datum::Paged { .. })).count();
+    totals.paged_keys += keyed
+        .take(1)
+        .filter(|it| matches!(it.datum, simpledynamo_data::value::Datum::Paged { .. }))
+        .count();
     Ok(())
 }
 

@@ -594,3 +594,14 @@ fn a_full_entity_in_the_first_stored_form_is_restored_and_delivers_its_message()
     keys.run_until(HOUR);
     assert_eq!(keys.notes("b"), ["sent"]);
 }
+
+#[test]
+fn an_idempotency_key_does_not_take_an_entity_beyond_its_limit() {
+    let mut keys = Keys::new();
+    keys.ask("a", Do::All(vec![Do::After(HOUR, Do::Fix.into()); 60])).unwrap();
+    for bytes in [4_096, 256, 16, 1] {
+        while keys.ask("a", note(&"x".repeat(bytes))).is_ok() {}
+    }
+    assert!(keys.once(&"i".repeat(300), Do::Cancel).unwrap_err().contains("value_bytes"));
+    keys.ask("a", Do::Cancel).unwrap();
+}

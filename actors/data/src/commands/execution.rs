@@ -759,7 +759,9 @@ impl Execution {
                 next = types::page_if_large(next, paging, max);
             }
             match (next.entity_header(), self.context.chunking()) {
-                (Some(header), _) => check_size(&next, StoredEntity::header_bytes_max(header, max))?,
+                (Some(header), _) => {
+                    check_size(&next, StoredEntity::header_bytes_max(header, max))?
+                }
                 (None, Some(paging)) => {
                     check_size(&next, self.context.largest_value())?;
                     next = types::chunk_if_large(next, paging)?;

@@ -247,7 +247,9 @@ impl<'a> TreeBuilder<'a> {
             }
         };
         let header_bytes_max = match self.target.kind {
-            CollectionType::Entity => StoredEntity::header_bytes_max(&root.header, self.target.value_bytes_max),
+            CollectionType::Entity => {
+                StoredEntity::header_bytes_max(&root.header, self.target.value_bytes_max)
+            }
             _ => HEADER_BYTES_MAX,
         };
         let is_valid =

@@ -288,7 +288,10 @@ fn an_entity_with_rows_keeps_its_outbox_timers_and_subscriptions() {
     let later = Do::After(50, say("timer").into());
     let sent = Do::Send("a".to_owned(), say("sent").into());
     keys.room("a", Do::All(vec![say("one"), Do::Subscribe, later, sent])).unwrap();
-    assert!(matches!(keys.datum("a"), Datum::Paged { .. }) && commands::next_delivery(keys.datum("a")).is_some());
+    assert!(
+        matches!(keys.datum("a"), Datum::Paged { .. })
+            && commands::next_delivery(keys.datum("a")).is_some()
+    );
     keys.run_until(100);
     keys.publish_news();
     keys.consume_news("a").unwrap();

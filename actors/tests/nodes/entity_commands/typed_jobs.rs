@@ -167,3 +167,13 @@ fn a_paused_job_is_neither_taken_nor_renewed_nor_buried_by_its_worker() {
     }
     assert_eq!(keys.execute(&args_of(jobs::bury(&job, 9, "down"))), Ok(Frame::Int(0)));
 }
+
+#[test]
+fn a_job_without_space_for_its_error_still_backs_off() {
+    let mut keys = keys();
+    let job = started_job(&mut keys);
+    keys.edit(job.clone(), |stored| stored.state = vec![0; VALUE_BYTES - 200].into());
+    keys.execute(&args_of(jobs::postpone(&job, 0, 9))).unwrap();
+    keys.execute(&args_of(jobs::postpone_after(&"e".repeat(1_000), &job, 9, 77))).unwrap();
+    assert_eq!(keys.stored[&job].0.due_at(), Some(77));
+}

@@ -153,6 +153,10 @@ pub(super) fn exceeded_limit(entity: &StoredEntity, bytes_max: usize) -> Option<
     if entity.outbox.iter().any(|outgoing| outgoing.to.len() > RECEIVER_BYTES_MAX) {
         return Some(format!("a receiver's key would have more than {RECEIVER_BYTES_MAX} bytes"));
     }
+    exceeded_size(entity, bytes_max)
+}
+
+pub(super) fn exceeded_size(entity: &StoredEntity, bytes_max: usize) -> Option<String> {
     // A delivery can renumber the interned strings, which must not make the entity too large.
     let reserve = 4 * entity.pending();
     entity.size_above(bytes_max.saturating_sub(reserve)).map(|bytes| {

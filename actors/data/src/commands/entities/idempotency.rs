@@ -8,6 +8,7 @@
 //! knows it: by a row that stands for it, or by [`StoredEntity::spilled_until`].
 
 use super::{
+    effects::exceeded_size,
     handling::{load, store},
     repetition::{Earlier, byte_digest},
 };
@@ -196,6 +197,9 @@ fn insert(
         entity.idempotency_tables.insert(&mut entity.tables, &row, paging)?;
     } else {
         entity.idempotency.push_back(record);
+    }
+    if let Some(why) = exceeded_size(&entity, exec.value_bytes_max()) {
+        return Err(format!("ERR {why}").into());
     }
     store(exec, key, entity)
 }

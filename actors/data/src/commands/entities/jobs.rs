@@ -41,7 +41,7 @@ pub(super) fn create(
 ) -> Result<(), Stop> {
     exec.within(Database::ZERO, |exec| {
         // A restore may have written the same job, and its entity may not be restored yet.
-        let is_paused = load_job(exec, key)?.is_some_and(|job| job.is_paused);
+        let is_paused = load(exec, key)?.is_paused;
         let job = StoredJob { input, answer_to, delivery, is_paused, ..StoredJob::default() };
         store(exec, key, StoredJob { leased_until: exec.wall(), ..job }.into_stored())
     })
@@ -61,7 +61,9 @@ pub(super) fn postpone(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     }
     job.leased_until = next;
     if let Some(error) = error.first() {
-        job.last_error = error.clone();
+        // The backoff must be stored even if the input leaves no space for the error.
+        let fits = job.input.len() + error.len() + MESSAGE_BYTES <= exec.value_bytes_max();
+        job.last_error = if fits { error.clone() } else { Bytes::new() };
     }
     let reply = LeasedJob::pack(&job);
     store(exec, key, job.into_stored())?;

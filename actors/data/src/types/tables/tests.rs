@@ -178,7 +178,11 @@ fn the_stored_forms_never_change() {
     let header = b"\xff\xff\xff\xff\xff\xff\xff\xff\x81\0\x01\x01s\0\0\0\0\0\
         \x02\x01a\x01\x01\x01\x03a.b\x01\x01\x01";
     assert_eq!(&**datum.entity_header().unwrap(), header);
-    assert!(matches!(datum, Datum::Paged { .. }) && datum.kind_name() == "entity" && datum.listed() == (None, None));
+    assert!(
+        matches!(datum, Datum::Paged { .. })
+            && datum.kind_name() == "entity"
+            && datum.listed() == (None, None)
+    );
     let rows = b"\xfa\x0bdynamo-rows\x0e\x03a\0\0\x01\x01\x05a.b\0\x01\x01\x01";
     let dump = rdb::dump(&mut LiveKey::of(&datum).unwrap().content).unwrap();
     assert_eq!(dump[..dump.len() - 10], [&[200, header.len() as u8], &header[..], rows].concat());
