@@ -78,8 +78,7 @@ pub mod flow;
 #[doc(hidden)]
 pub mod fuzz;
 pub mod harness;
-#[doc(hidden)]
-pub mod http;
+mod http;
 mod local;
 pub mod node;
 pub mod processes;

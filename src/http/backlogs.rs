@@ -21,7 +21,7 @@ const PAUSED: &str = "a restore has paused its entities and jobs; if it has ende
 /// The jobs of one name. A part of `/status`, whose fields may only be added.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct JobFigures {
+pub(crate) struct JobFigures {
     /// The due jobs that no worker has taken. A node counts those of its replica.
     pub waiting: u64,
     /// For how long the oldest of them has been due.

@@ -24,7 +24,7 @@ use tokio::time::timeout;
 /// A part of `/status`. Fields may only be added.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct EntityStatus {
+pub(crate) struct EntityStatus {
     /// The entity types of the node's program, each with its messages.
     pub types: BTreeMap<String, Vec<String>>,
     /// By type, the keys in this replica with a due message, timer or job.
@@ -103,7 +103,7 @@ fn unreadable(types: EntityTypes) -> BTreeMap<String, String> {
 
 /// The entities of the nodes that answered.
 #[derive(Debug, Default, PartialEq, Serialize)]
-pub struct EntityOverview {
+pub(crate) struct EntityOverview {
     /// Also has the types that no node knows, if their messages wait.
     pub(crate) types: BTreeMap<String, EntityTypeRow>,
     /// By node, the types that other nodes have and it lacks.

@@ -30,7 +30,7 @@ const HISTORY_POINTS: usize = 300;
 /// added.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Load {
+pub(crate) struct Load {
     pub operations_per_second: f64,
     /// Operations that were not applied or have an unknown outcome.
     pub failures_per_second: f64,
@@ -54,7 +54,7 @@ pub struct Load {
 /// The calls of one entity type's handlers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct EntityLoad {
+pub(crate) struct EntityLoad {
     pub handled_per_second: f64,
     pub refused_per_second: f64,
 }

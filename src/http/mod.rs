@@ -38,13 +38,13 @@ mod verdict;
 mod view;
 
 pub(crate) use backlogs::Backlogs;
-pub use backlogs::JobFigures;
-pub use entities::{EntityOverview, EntityStatus};
-pub use load::{EntityLoad, Load};
-pub use overload::AdmissionReport;
-pub use remote_actors::{RemoteActorRow, SingletonEventRow};
-pub use status::{LinkRow, MemberRow, StatusPage};
-pub use verdict::QuorumRules;
+pub(crate) use entities::{EntityOverview, EntityStatus};
+pub(crate) use overload::AdmissionReport;
+pub(crate) use remote_actors::RemoteActorRow;
+#[cfg(test)]
+pub(crate) use status::LinkRow;
+pub(crate) use status::StatusPage;
+pub(crate) use verdict::QuorumRules;
 pub(crate) use verdict::{ClusterVerdict, Health, StatusAnswer};
 pub(crate) use view::hex;
 
@@ -100,7 +100,7 @@ const PEER_VOTE_AGE_MAX: Duration = STATUS_INTERVAL.saturating_mul(2);
 
 /// The parts of [`NodeHandle`] that the HTTP server queries.
 #[derive(Clone)]
-pub struct HttpDeps {
+pub(crate) struct HttpDeps {
     pub status: Recipient<AskStatus>,
     pub table: Recipient<AskTable>,
     pub traffic: Recipient<AskTraffic>,
@@ -139,7 +139,7 @@ impl From<&NodeHandle> for HttpDeps {
 }
 
 #[derive(Clone, Debug)]
-pub struct HttpSettings {
+pub(crate) struct HttpSettings {
     pub me: NodeId,
     pub dir: PathBuf,
     /// The configured quorums. The node's current ring map replaces their ring.
@@ -173,7 +173,7 @@ struct HttpState {
 }
 
 /// Serves until `stop` becomes true or its sender is dropped.
-pub async fn serve(
+pub(crate) async fn serve(
     listener: TcpListener,
     node: HttpDeps,
     settings: HttpSettings,

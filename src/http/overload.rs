@@ -35,7 +35,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// only be added.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct AdmissionReport {
+pub(crate) struct AdmissionReport {
     /// The permits that admitted work may hold.
     pub window: u64,
     pub in_use: u64,
@@ -56,7 +56,7 @@ pub struct AdmissionReport {
 
 impl AdmissionReport {
     #[must_use]
-    pub fn is_overloaded(&self) -> bool {
+    pub(crate) fn is_overloaded(&self) -> bool {
         self.lacks_capacity || !self.behind.is_empty() || self.write_limit.is_some()
     }
 

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 /// A part of `/status`. Fields may only be added. The counts start with the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct RemoteActorRow {
+pub(crate) struct RemoteActorRow {
     pub name: String,
     /// The name of a [`RemoteActorState`].
     pub state: String,
@@ -33,7 +33,7 @@ pub struct RemoteActorRow {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct SingletonEventRow {
+pub(crate) struct SingletonEventRow {
     /// Unix milliseconds.
     pub at: u64,
     pub token: u64,

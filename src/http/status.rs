@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 /// A node's status and its view of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct StatusPage {
+pub(crate) struct StatusPage {
     pub id: u32,
     pub version: String,
     /// Whether the node's program was compiled without optimization.
@@ -117,7 +117,7 @@ pub struct StatusPage {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct GroupRow {
+pub(crate) struct GroupRow {
     pub database: usize,
     pub prefix: String,
     pub keys: u64,
@@ -134,7 +134,7 @@ impl From<&GroupSize> for GroupRow {
 
 /// The outgoing link to one peer.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct LinkRow {
+pub(crate) struct LinkRow {
     pub to: u32,
     pub connected: bool,
     /// Bytes queued for the peer.
@@ -146,7 +146,7 @@ pub struct LinkRow {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct MemberRow {
+pub(crate) struct MemberRow {
     pub id: u32,
     pub peer: String,
     /// The position on the ring, as 40 hex digits.
@@ -161,7 +161,7 @@ impl StatusPage {
     /// Returns `phase`, or `no quorum` if the node accepts clients but some of its keys lack a
     /// quorum.
     #[must_use]
-    pub fn state(&self) -> &str {
+    pub(crate) fn state(&self) -> &str {
         match self.phase.as_str() {
             "starting" => "starting",
             _ if self.not_ready.is_some() => "no quorum",
@@ -181,7 +181,7 @@ impl StatusPage {
 
     /// Why this node could not stand in for another replica. `None` if it could.
     #[must_use]
-    pub fn out_of_sync(&self) -> Option<&str> {
+    pub(crate) fn out_of_sync(&self) -> Option<&str> {
         self.objection(self.replica_state())
     }
 
@@ -206,13 +206,13 @@ impl StatusPage {
     }
 
     #[must_use]
-    pub fn is_foreign_to(&self, founding: Option<u64>) -> bool {
+    pub(crate) fn is_foreign_to(&self, founding: Option<u64>) -> bool {
         self.founding.as_ref().zip(founding).is_some_and(|(own, id)| *own != format!("{id:016x}"))
     }
 
     /// Describes the copying of pages, while the node is not in sync and may lack some.
     #[must_use]
-    pub fn page_progress(&self) -> Option<String> {
+    pub(crate) fn page_progress(&self) -> Option<String> {
         let StatusPage { copied_pages, incomplete_keys, .. } = self;
         (!self.level && *incomplete_keys > 0).then(|| {
             format!(
@@ -221,7 +221,7 @@ impl StatusPage {
         })
     }
 
-    pub fn warnings(&self) -> impl Iterator<Item = &String> {
+    pub(crate) fn warnings(&self) -> impl Iterator<Item = &String> {
         let one = [
             &self.not_ready,
             &self.learner_blocked,

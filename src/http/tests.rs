@@ -183,7 +183,7 @@ async fn status_round_trips() {
     assert_eq!(page.store, "ffffffffffffffff");
     let [row] = page.nodes.as_slice() else { panic!("{page:?}") };
     assert_eq!((row.id, row.standing.as_str(), row.share), (7, "suspected", 0.25));
-    assert_eq!((page.queued, page.load), (4, Load::default()));
+    assert_eq!((page.queued, page.load), (4, load::Load::default()));
 }
 
 #[actix::test]

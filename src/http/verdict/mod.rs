@@ -22,7 +22,7 @@ use std::io;
 
 /// The settings that decide how many failures a cluster survives.
 #[derive(Clone, Debug)]
-pub struct QuorumRules {
+pub(crate) struct QuorumRules {
     pub ring: Ring,
     pub replication: Replication,
     /// The number of replicas for which the quorums are configured.
