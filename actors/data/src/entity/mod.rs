@@ -15,21 +15,15 @@ use std::{cell::Cell, time::Duration};
 
 mod dead_letter;
 mod decline;
-#[doc(hidden)]
 pub mod fencing;
-#[doc(hidden)]
 pub mod field_digest;
-#[doc(hidden)]
 pub mod heads;
 pub(crate) mod invocation;
 pub mod jobs;
 pub mod observer;
-#[doc(hidden)]
 pub mod pause;
-#[doc(hidden)]
 pub mod producer;
 mod report;
-#[doc(hidden)]
 pub mod schema;
 mod snapshot;
 pub mod subscriptions;
@@ -51,18 +45,10 @@ pub use crate::types::{
 pub use dead_letter::{
     DEAD_LETTERS, DeadLetter, DeadLetterPayload, NOT_RETRYABLE, fuzz as fuzz_dead_letter,
 };
-#[doc(hidden)]
 pub use decline::Decline;
 pub use invocation::{Invocation, idempotency_id, invocations, is_atomic, is_delete};
 pub use report::{DeliveryOutcome, DeliveryReport};
 pub use snapshot::EntitySnapshot;
-
-// The paths of release 0.2.0.
-#[doc(hidden)]
-pub use self::{
-    EntitySnapshot as SeenState, EntitySummary as ShownEntity, MessageStats as MessageFigures,
-    OutgoingMessage as Letter,
-};
 
 /// The hash in database 0 of the message types whose handlers have crashed or hung. It maps
 /// `TYPE/MESSAGE` to a description in JSON. `HDEL` releases a type.
@@ -70,11 +56,9 @@ pub const QUARANTINE: &str = "@entities/quarantine";
 
 thread_local! {
     /// The time of the handlers that this thread has supervised. A wait for a core does not count.
-    #[doc(hidden)]
     pub static HANDLER_TIME: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
-#[doc(hidden)]
 #[must_use]
 pub fn is_for_entity(command: &Command) -> bool {
     matches!(command, Command::Call(call) if call.spec().is_some_and(|it| it.group == "entity"))
@@ -85,7 +69,6 @@ pub const LOG: &str = "@log";
 
 /// Separates the two parts of an ask's [`answer`](OutgoingMessage::answer): the name of a message,
 /// and an optional *tag*. The answer then has that tag in place of the question.
-#[doc(hidden)]
 pub const TAG_SEPARATOR: u8 = 0;
 
 /// The pauses between the tries of a message, in milliseconds. The next failure is the last.
@@ -265,7 +248,6 @@ pub const FORCE: Bytes = Bytes::from_static(b"force");
 
 /// The argument for [`wake`] and [`deliver`] that counts the failure of an undecodable message,
 /// instead of declining it.
-#[doc(hidden)]
 pub const FINAL: Bytes = Bytes::from_static(b"final");
 
 /// The argument for [`deliver`] that ends its batch before a receiver that the transaction has not
