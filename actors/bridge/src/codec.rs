@@ -6,9 +6,8 @@
 //! ```
 //!
 //! The body is the message's struct in postcard. If the tag's highest bit is set ([`TRACED`]), a
-//! [`Trace`] in postcard precedes the body. Peers of [version](super::hello) 1 are sent no traces.
-//! With the bit [`STAMPED`], the epoch of a ring map follows as a varint. Epoch 0 is not written, so
-//! a ring that has never changed sends only frames that older versions read.
+//! [`Trace`] in postcard precedes the body. With the bit [`STAMPED`], the epoch of a ring map follows
+//! as a varint. Epoch 0 is not written.
 //! The checksum is the CRC-32 of length, tag, trace and body, so a flipped bit closes the
 //! connection instead of changing a value. The tag selects the struct ([`Message::TAGS`]). A frame
 //! with an unknown tag is skipped and counted, so newer peers can add messages.
@@ -18,11 +17,10 @@
 //!
 //! **Large frames.** A stored value must reach its replicas whatever limits they are configured
 //! with. A frame above [`PLAIN_BYTES_MAX`] is therefore preceded by an [`ANNOUNCEMENT`] frame with
-//! its length, and is accepted up to that length. Older versions skip the announcement and apply
-//! their limit.
+//! its length, and is accepted up to that length.
 //!
 //! **Batches.** The frames of one write share a checksum: they are the body of a [`BATCH`] frame, and
-//! their own checksums are 0. Only peers of [version](super::hello::VERSION_BATCHES) 5 get batches.
+//! their own checksums are 0.
 //!
 //! Caveats. postcard is not self-describing, so a changed message needs a new tag. The CRC detects
 //! every burst error of up to 32 bits; if the length itself is corrupted, a bad frame passes once

@@ -7,8 +7,8 @@
 use super::{
     Inbound, PeerIdentity,
     hello::{
-        Challenge, Claims, Credentials, Dialing, Hello, MAGIC, Offering, PACKET_BYTES_MAX,
-        PACKET_HEADER_BYTES, Packet, Proof, Refusal, looks_like,
+        Authenticated, Challenge, Claims, Credentials, Dialing, Hello, MAGIC, Offering,
+        PACKET_BYTES_MAX, PACKET_HEADER_BYTES, Packet, Proof, Refusal, looks_like,
     },
 };
 use simpledynamo_base::settings::address::Address;
@@ -16,6 +16,7 @@ use simpledynamo_protocol::{
     node::{
         founding::{FoundingClaim, FoundingVerdict, judge},
         incarnation::PeerRecollection,
+        release::ReleaseRefusal,
     },
     ring::NodeId,
 };
@@ -42,6 +43,8 @@ pub enum HandshakeError {
     Refused(Refusal),
     /// This side refused.
     Refusing(Refusal),
+    /// This side refused after the [release check](simpledynamo_protocol::node::release).
+    Release(ReleaseRefusal),
     /// Another process answers at the dialer's configured address. `peer` is the id that the dialer
     /// claims.
     Elsewhere {
@@ -80,6 +83,7 @@ impl fmt::Display for HandshakeError {
             }
             HandshakeError::Refused(refusal) => write!(f, "refused by the other side: {refusal}"),
             HandshakeError::Refusing(refusal) => write!(f, "refused: {refusal}"),
+            HandshakeError::Release(refusal) => write!(f, "refused: {refusal}"),
             HandshakeError::Elsewhere { peer, address } => write!(
                 f,
                 "refused: it claims to be node {peer}, but another process answers at {address}, that \
@@ -113,17 +117,15 @@ pub async fn dial<S: AsyncRead + AsyncWrite + Unpin>(
     let Greeted { peer, past, version, claims, own } =
         greet(stream, credentials, to, connection, |peer| inbound.claim(peer)).await?;
     // An older copy of a directory gets a new store id, for which no peer would vouch.
-    let adopts = |theirs| matches!(judge(claims.own, theirs), FoundingVerdict::Adopt(_));
-    if past != PeerRecollection::default() && claims.theirs.is_some_and(adopts) {
+    let adopts = matches!(judge(claims.own, claims.theirs), FoundingVerdict::Adopt(_));
+    if past != PeerRecollection::default() && adopts {
         inbound.check_claims(peer, claims).map_err(HandshakeError::Refusing)?;
     }
     if inbound.has_forgotten(peer, past) {
         let incarnation = past.incarnation;
         return refuse(stream, Refusal::Stale { incarnation, connection: 0 }).await;
     }
-    let proof =
-        claims.theirs.map_or(Packet::Proof(own), |_| Packet::ProofWithClaim(claims.own, own));
-    write_packet(stream, &proof).await?;
+    write_packet(stream, &Packet::Proof(claims.own, own)).await?;
     let reply = read_packet(stream).await;
     // After any other reply, the listener may not regard this process as its peer.
     if let Ok(Packet::Ready) | Err(HandshakeError::Refused(Refusal::OtherFounding)) = reply {
@@ -164,11 +166,8 @@ async fn greet<S: AsyncRead + AsyncWrite + Unpin>(
 ) -> Result<Greeted, HandshakeError> {
     let dialing = Dialing::begin(credentials, to, connection, challenge()?);
     write_packet(stream, &Packet::Hello(dialing.hello)).await?;
-    let (offer, past, theirs, proof) = match read_packet(stream).await? {
-        Packet::HelloBack(offer, proof) => (offer, PeerRecollection::default(), None, proof),
-        Packet::Remembered(offer, past, proof) => (offer, past, None, proof),
-        Packet::OfferWithClaim(offer, past, claim, proof) => (offer, past, Some(claim), proof),
-        _ => return refuse(stream, Refusal::OutOfTurn).await,
+    let Packet::Offer(offer, past, theirs, proof) = read_packet(stream).await? else {
+        return refuse(stream, Refusal::OutOfTurn).await;
     };
     let listener = PeerIdentity { id: to, store: offer.store, incarnation: offer.incarnation };
     let claims = Claims { own: claim_for(listener), theirs };
@@ -178,8 +177,8 @@ async fn greet<S: AsyncRead + AsyncWrite + Unpin>(
     }
 }
 
-/// Runs the listener's side up to the dialer's proof. Returns the dialer, its connection number and
-/// the claims. The caller finishes with [`welcome`] or [`refuse`].
+/// Runs the listener's side up to the dialer's proof. The caller finishes with [`welcome`] or
+/// [`refuse`].
 ///
 /// `remembers` returns the dialer's recorded past and the claim for it, or `None` for a node that
 /// is not configured. After an error the stream must be dropped.
@@ -187,7 +186,7 @@ pub async fn accept_hello<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     credentials: &Credentials,
     remembers: impl AsyncFnOnce(&Hello) -> Option<(PeerRecollection, FoundingClaim)>,
-) -> Result<(PeerIdentity, u64, Claims), HandshakeError> {
+) -> Result<Authenticated, HandshakeError> {
     let Packet::Hello(hello) = read_packet(stream).await? else {
         return refuse(stream, Refusal::OutOfTurn).await;
     };
@@ -203,19 +202,16 @@ async fn offer<S: AsyncRead + AsyncWrite + Unpin>(
     credentials: &Credentials,
     hello: Hello,
     known: Option<(PeerRecollection, FoundingClaim)>,
-) -> Result<Result<(PeerIdentity, u64, Claims), Refusal>, HandshakeError> {
+) -> Result<Result<Authenticated, Refusal>, HandshakeError> {
     let offering = match Offering::begin(credentials, hello, challenge()?, known) {
         Ok(offering) => offering,
         Err(refusal) => return Ok(Err(refusal)),
     };
     write_packet(stream, &offering.packet()).await?;
-    let (theirs, proof) = match read_packet(stream).await? {
-        Packet::Proof(proof) => (None, proof),
-        Packet::ProofWithClaim(claim, proof) => (Some(claim), proof),
-        _ => return Ok(Err(Refusal::OutOfTurn)),
-    };
-    let claims = Claims { own: known.unwrap_or_default().1, theirs };
-    Ok(offering.check(theirs, &proof).map(|(peer, connection)| (peer, connection, claims)))
+    match read_packet(stream).await? {
+        Packet::Proof(claim, proof) => Ok(offering.check(claim, &proof)),
+        _ => Ok(Err(Refusal::OutOfTurn)),
+    }
 }
 
 /// Completes the handshake: the dialer may now send messages.
@@ -322,11 +318,11 @@ mod tests {
         };
         let golden = [
             (
-                Packet::ProofWithClaim(claim, [0xcc; 32]),
+                Packet::Proof(claim, [0xcc; 32]),
                 format!("5344594e2c00070209010104000000000000{c32}"),
             ),
             (
-                Packet::OfferWithClaim(offer, PeerRecollection::default(), claim, [0xcc; 32]),
+                Packet::Offer(offer, PeerRecollection::default(), claim, [0xcc; 32]),
                 format!(
                     "5344594e5d000601b42b07ffffffffffffffffff01{c32}0000000209010104000000000000{c32}"
                 ),
@@ -339,11 +335,6 @@ mod tests {
                     "5344594e3c00000102ef9bafcdf8acd19101b22bb42b07ffffffffffffffffff0103{c32}"
                 ),
             ),
-            (
-                Packet::HelloBack(offer, [0xcc; 32]),
-                format!("5344594e4f000101b42b07ffffffffffffffffff01{c32}{c32}"),
-            ),
-            (Packet::Proof([0xcc; 32]), format!("5344594e210002{c32}")),
             (Packet::Ready, "5344594e010003".into()),
             (Packet::Refused(Refusal::Version { min: 1, max: 2 }), "5344594e040004000102".into()),
             (Packet::Refused(Refusal::WrongCluster), "5344594e02000401".into()),
@@ -355,14 +346,6 @@ mod tests {
                 "5344594e040004050809".into(),
             ),
             (Packet::Refused(Refusal::OutOfTurn), "5344594e02000406".into()),
-            (
-                Packet::Remembered(
-                    Offer { version: 3, ..offer },
-                    PeerRecollection { incarnation: 8, commits: 300, replaced: true },
-                    [0xcc; 32],
-                ),
-                format!("5344594e53000503b42b07ffffffffffffffffff01{c32}08ac0201{c32}"),
-            ),
         ];
         for (packet, expected) in golden {
             assert_eq!(hex(&written(&packet)), expected, "{packet:?}");
@@ -393,7 +376,7 @@ mod tests {
             loss_notice: Some(most),
             relayed: [Some((from, most)); _],
         };
-        let offer = Packet::OfferWithClaim(offer, past, claim, challenge);
+        let offer = Packet::Offer(offer, past, claim, challenge);
         assert!(written(&offer).len() <= PACKET_HEADER_BYTES + PACKET_BYTES_MAX);
     }
 

@@ -31,25 +31,18 @@ use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 use simpledynamo_protocol::{
-    node::{founding::FoundingClaim, incarnation::PeerRecollection},
+    node::{founding::FoundingClaim, incarnation::PeerRecollection, release::UpgradeAdvice},
     ring::NodeId,
 };
 use std::{cell::RefCell, fmt};
 
 /// The first four bytes of every packet. No client protocol starts with them.
 pub const MAGIC: [u8; 4] = *b"SDYN";
-pub const VERSION_MIN: u16 = 1;
-pub const VERSION_MAX: u16 = VERSION_CLAIMS;
-/// The first version in which a frame may carry a [trace](crate::flow::Trace).
-pub const VERSION_TRACES: u16 = 2;
-/// The first version in which the listener reports the dialer's earlier incarnations.
-pub const VERSION_PAST: u16 = 3;
-/// The first version with conditional accepts.
-pub const VERSION_ACCEPT_IF: u16 = 4;
-/// The first version in which frames may come in [batches](super::codec::BATCH).
-pub const VERSION_BATCHES: u16 = 5;
-/// The first version in which both sides state their founding.
-pub const VERSION_CLAIMS: u16 = 6;
+/// The version of the previous release. Older ones have it too, so its peers need a
+/// [release check](simpledynamo_protocol::node::release).
+pub const VERSION_MIN: u16 = 6;
+/// This release's version. Its packets and frames are those of [`VERSION_MIN`].
+pub const VERSION_MAX: u16 = 7;
 /// Limit on a packet's body, and so on the memory of an unauthenticated connection. The largest
 /// offer takes about 230 bytes.
 pub const PACKET_BYTES_MAX: usize = 256;
@@ -95,32 +88,29 @@ pub struct Offer {
 /// An HMAC-SHA256.
 pub type Proof = [u8; 32];
 
+// Variants are sent by position, so the reserved ones keep their places.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Packet {
     /// From the dialer.
     Hello(Hello),
-    /// From the listener, before [`VERSION_PAST`].
-    HelloBack(Offer, Proof),
-    /// From the dialer.
-    Proof(Proof),
+    Reserved1,
+    Reserved2,
     /// From the listener: the dialer may send messages.
     Ready,
     /// From either side, which then closes the connection.
     Refused(Refusal),
-    /// From the listener, since [`VERSION_PAST`]: replaces `HelloBack`.
-    Remembered(Offer, PeerRecollection, Proof),
-    /// From the listener, since [`VERSION_CLAIMS`]: replaces `Remembered`.
-    OfferWithClaim(Offer, PeerRecollection, FoundingClaim, Proof),
-    /// From the dialer, since [`VERSION_CLAIMS`]: replaces `Proof`.
-    ProofWithClaim(FoundingClaim, Proof),
+    Reserved5,
+    /// From the listener.
+    Offer(Offer, PeerRecollection, FoundingClaim, Proof),
+    /// From the dialer.
+    Proof(FoundingClaim, Proof),
 }
 
 /// The claims of one handshake.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Claims {
     pub own: FoundingClaim,
-    /// `None` before [`VERSION_CLAIMS`].
-    pub theirs: Option<FoundingClaim>,
+    pub theirs: FoundingClaim,
 }
 
 /// Why a peer is refused. `Display` gives the log text, with advice.
@@ -145,9 +135,7 @@ pub enum Refusal {
         connection: u64,
     },
     OutOfTurn,
-    /// Since [`VERSION_CLAIMS`].
     OtherFounding,
-    /// Since [`VERSION_CLAIMS`].
     Restarting,
 }
 
@@ -156,8 +144,7 @@ impl fmt::Display for Refusal {
         match self {
             Refusal::Version { min, max } => write!(
                 f,
-                "no common protocol version (one side supports {min} to {max}); \
-                 upgrade the older node"
+                "no common protocol version (one side supports {min} to {max}); {UpgradeAdvice}"
             ),
             Refusal::WrongCluster => f.write_str(
                 "the clusters differ; make node ids, replication, placement, groups, replicas, quorums and, \
@@ -184,13 +171,10 @@ impl fmt::Display for Refusal {
             ),
             Refusal::OtherFounding => f.write_str(
                 "the data directories belong to different foundings of this cluster, as before \
-                 and after a restore; start the node with the outdated directory on an empty one, \
-                 and with the current release",
+                 and after a restore; start the node with the outdated directory on an empty one",
             ),
             Refusal::Restarting => f.write_str("the refusing node is about to restart"),
-            Refusal::OutOfTurn => {
-                f.write_str("unexpected handshake packet; upgrade the older node")
-            }
+            Refusal::OutOfTurn => f.write_str("unexpected handshake packet"),
         }
     }
 }
@@ -203,6 +187,8 @@ pub struct Credentials {
     pub cluster_id: u64,
     /// A peer must prove that it knows one of these. Without any, the HMAC key is empty.
     pub secrets: RefCell<Vec<Vec<u8>>>,
+    /// The newest version that the node offers.
+    pub version_max: u16,
 }
 
 impl Credentials {
@@ -245,14 +231,10 @@ impl ProofKey {
         mac.update(role.label());
         mac.update(&postcard::to_vec(&transcript.hello).ok()?);
         mac.update(&postcard::to_vec(&transcript.offer).ok()?);
-        if transcript.offer.version >= VERSION_PAST {
-            mac.update(&postcard::to_vec(&transcript.past).ok()?);
-        }
-        if transcript.offer.version >= VERSION_CLAIMS {
-            mac.update(&postcard::to_vec(&transcript.claim).ok()?);
-            if let Role::Dialer(claim) = role {
-                mac.update(&postcard::to_vec(&claim).ok()?);
-            }
+        mac.update(&postcard::to_vec(&transcript.past).ok()?);
+        mac.update(&postcard::to_vec(&transcript.claim).ok()?);
+        if let Role::Dialer(claim) = role {
+            mac.update(&postcard::to_vec(&claim).ok()?);
         }
         Some(mac)
     }
@@ -262,7 +244,7 @@ impl ProofKey {
 struct Transcript {
     hello: Hello,
     offer: Offer,
-    /// What the listener remembers of the dialer; the default before [`VERSION_PAST`].
+    /// What the listener remembers of the dialer.
     past: PeerRecollection,
     /// The listener's claim.
     claim: FoundingClaim,
@@ -302,7 +284,7 @@ impl<'a> Dialing<'a> {
     ) -> Dialing<'a> {
         let hello = Hello {
             version_min: VERSION_MIN,
-            version_max: VERSION_MAX,
+            version_max: credentials.version_max,
             cluster_id: credentials.cluster_id,
             from: credentials.me.id,
             to,
@@ -323,17 +305,14 @@ impl<'a> Dialing<'a> {
         claims: Claims,
         proof: &Proof,
     ) -> Result<(Proof, PeerIdentity), Refusal> {
-        if !(VERSION_MIN..=VERSION_MAX).contains(&offer.version) {
-            return Err(Refusal::Version { min: VERSION_MIN, max: VERSION_MAX });
+        if !(VERSION_MIN..=self.hello.version_max).contains(&offer.version) {
+            return Err(Refusal::Version { min: VERSION_MIN, max: self.hello.version_max });
         }
         if offer.from != self.hello.to {
             return Err(Refusal::WrongNode { is: offer.from });
         }
-        if claims.theirs.is_some() != (offer.version >= VERSION_CLAIMS) {
-            return Err(Refusal::OutOfTurn);
-        }
-        let claim = claims.theirs.unwrap_or_default();
-        let transcript = Transcript { hello: self.hello, offer: *offer, past, claim };
+        let transcript =
+            Transcript { hello: self.hello, offer: *offer, past, claim: claims.theirs };
         let keys = self.credentials.keys();
         let key = keys.iter().find(|key| key.check(Role::Listener, &transcript, proof));
         let own = key.ok_or(Refusal::BadProof)?.prove(Role::Dialer(claims.own), &transcript);
@@ -360,9 +339,9 @@ impl Offering {
         challenge: Challenge,
         known: Option<(PeerRecollection, FoundingClaim)>,
     ) -> Result<Offering, Refusal> {
-        let version = hello.version_max.min(VERSION_MAX);
+        let version = hello.version_max.min(credentials.version_max);
         if version < hello.version_min.max(VERSION_MIN) {
-            return Err(Refusal::Version { min: VERSION_MIN, max: VERSION_MAX });
+            return Err(Refusal::Version { min: VERSION_MIN, max: credentials.version_max });
         }
         if hello.cluster_id != credentials.cluster_id {
             return Err(Refusal::WrongCluster);
@@ -372,7 +351,6 @@ impl Offering {
             return Err(Refusal::WrongNode { is: me.id });
         }
         let (past, claim) = known.filter(|_| hello.from != me.id).ok_or(Refusal::UnknownNode)?;
-        let past = if version >= VERSION_PAST { past } else { PeerRecollection::default() };
         let offer =
             Offer { version, from: me.id, incarnation: me.incarnation, store: me.store, challenge };
         let transcript = Transcript { hello, offer, past, claim };
@@ -384,31 +362,31 @@ impl Offering {
     #[must_use]
     pub fn packet(&self) -> Packet {
         let Transcript { offer, past, claim, .. } = self.transcript;
-        if offer.version >= VERSION_CLAIMS {
-            Packet::OfferWithClaim(offer, past, claim, self.proof)
-        } else if offer.version >= VERSION_PAST {
-            Packet::Remembered(offer, past, self.proof)
-        } else {
-            Packet::HelloBack(offer, self.proof)
-        }
+        Packet::Offer(offer, past, claim, self.proof)
     }
 
-    /// Verifies the dialer's proof. Returns its identity and connection number, or the refusal to
-    /// send.
-    pub fn check(
-        &self,
-        claim: Option<FoundingClaim>,
-        proof: &Proof,
-    ) -> Result<(PeerIdentity, u64), Refusal> {
-        let Hello { from, store, incarnation, connection, .. } = self.transcript.hello;
-        if claim.is_some() != (self.transcript.offer.version >= VERSION_CLAIMS) {
-            return Err(Refusal::OutOfTurn);
-        }
-        if !self.key.check(Role::Dialer(claim.unwrap_or_default()), &self.transcript, proof) {
+    /// Verifies the dialer's proof, or returns the refusal to send.
+    pub fn check(&self, claim: FoundingClaim, proof: &Proof) -> Result<Authenticated, Refusal> {
+        if !self.key.check(Role::Dialer(claim), &self.transcript, proof) {
             return Err(Refusal::BadProof);
         }
-        Ok((PeerIdentity { id: from, store, incarnation }, connection))
+        let Hello { from, store, incarnation, connection, .. } = self.transcript.hello;
+        Ok(Authenticated {
+            peer: PeerIdentity { id: from, store, incarnation },
+            connection,
+            version: self.transcript.offer.version,
+            claims: Claims { own: self.transcript.claim, theirs: claim },
+        })
     }
+}
+
+/// A dialer whose proof is valid.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Authenticated {
+    pub peer: PeerIdentity,
+    pub connection: u64,
+    pub version: u16,
+    pub claims: Claims,
 }
 
 /// Guesses the protocol of a misdirected connection from its first bytes, for the log.
@@ -431,15 +409,22 @@ pub fn looks_like(first: [u8; 4]) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use simpledynamo_protocol::node::founding::Founding;
 
-    const CLAIM: FoundingClaim = FoundingClaim::OF_OLDER_VERSION;
-    const CLAIMS: Claims = Claims { own: CLAIM, theirs: Some(CLAIM) };
+    const CLAIM: FoundingClaim = FoundingClaim {
+        founding: Founding::Unknown,
+        knows_store: false,
+        loss_notice: None,
+        relayed: [None; 6],
+    };
+    const CLAIMS: Claims = Claims { own: CLAIM, theirs: CLAIM };
 
     fn node(id: u32, secret: &str) -> Credentials {
         Credentials {
             me: PeerIdentity { id: NodeId(id), store: u64::from(id) * 10, incarnation: 3 },
             cluster_id: 77,
             secrets: RefCell::new(vec![secret.into()]),
+            version_max: VERSION_MAX,
         }
     }
 
@@ -459,16 +444,13 @@ mod tests {
         let dialing = Dialing::begin(dialer, NodeId(to), 9, [1; 32]);
         let offering =
             Offering::begin(listener, dialing.hello, [2; 32], remembers(&dialing.hello))?;
-        let Packet::OfferWithClaim(mut offer, mut past, claim, mut proof) = offering.packet()
-        else {
-            panic!("both support the newest version");
-        };
+        let Transcript { mut offer, mut past, .. } = offering.transcript;
+        let mut proof = offering.proof;
         change(&mut offer, &mut past, &mut proof);
-        let theirs = (offer.version >= VERSION_CLAIMS).then_some(claim);
-        let (own, listener) = dialing.answer(&offer, past, Claims { theirs, ..CLAIMS }, &proof)?;
-        let (dialed, connection) = offering.check(Some(CLAIM), &own)?;
-        assert_eq!(connection, 9);
-        Ok((dialed, listener))
+        let (own, listener) = dialing.answer(&offer, past, CLAIMS, &proof)?;
+        let dialed = offering.check(CLAIM, &own)?;
+        assert_eq!(dialed.connection, 9);
+        Ok((dialed.peer, listener))
     }
 
     #[test]
@@ -507,9 +489,9 @@ mod tests {
         for spoil in spoilers {
             assert_eq!(exchange(&a, &b, 2, spoil), Err(Refusal::BadProof));
         }
-        let version = Refusal::Version { min: 1, max: 6 };
-        assert_eq!(exchange(&a, &b, 2, |offer, _, _| offer.version = 7), Err(version));
-        let older = exchange(&a, &b, 2, |offer, _, _| offer.version = 1);
+        let version = Refusal::Version { min: 6, max: 7 };
+        assert_eq!(exchange(&a, &b, 2, |offer, _, _| offer.version = 8), Err(version));
+        let older = exchange(&a, &b, 2, |offer, _, _| offer.version = 6);
         assert_eq!(older, Err(Refusal::BadProof), "a downgrade is detected");
         let other = Refusal::WrongNode { is: NodeId(5) };
         assert_eq!(exchange(&a, &b, 2, |offer, _, _| offer.from = NodeId(5)), Err(other));
@@ -522,53 +504,40 @@ mod tests {
         let offering =
             Offering::begin(&b, dialing.hello, [2; 32], remembers(&dialing.hello)).unwrap();
         assert_eq!(
-            offering.check(Some(CLAIM), &offering.proof),
+            offering.check(CLAIM, &offering.proof),
             Err(Refusal::BadProof),
             "a reflected proof"
         );
 
         let Transcript { offer, past, .. } = offering.transcript;
         let (proof, _) = dialing.answer(&offer, past, CLAIMS, &offering.proof).unwrap();
-        let forged = Claims { theirs: Some(FoundingClaim::default()), ..CLAIMS };
+        let forged = Claims { theirs: FoundingClaim::default(), ..CLAIMS };
         assert_eq!(dialing.answer(&offer, past, forged, &offering.proof), Err(Refusal::BadProof));
         assert_eq!(offering.check(forged.theirs, &proof), Err(Refusal::BadProof));
-        assert_eq!(offering.check(None, &proof), Err(Refusal::OutOfTurn));
-        assert!(offering.check(Some(CLAIM), &proof).is_ok());
+        assert!(offering.check(CLAIM, &proof).is_ok());
         let again = Offering::begin(&b, dialing.hello, [3; 32], remembers(&dialing.hello)).unwrap();
-        assert_eq!(again.check(Some(CLAIM), &proof), Err(Refusal::BadProof), "a replayed proof");
+        assert_eq!(again.check(CLAIM, &proof), Err(Refusal::BadProof), "a replayed proof");
         let later = Hello { connection: 2, ..dialing.hello };
         let later = Offering::begin(&b, later, [2; 32], remembers(&later)).unwrap();
-        assert_eq!(later.check(Some(CLAIM), &proof), Err(Refusal::BadProof), "a changed hello");
+        assert_eq!(later.check(CLAIM, &proof), Err(Refusal::BadProof), "a changed hello");
     }
 
-    /// The expected values come from Python's `hmac`. The first pair is from the first release.
+    /// The expected values come from Python's `hmac`. The dialer is of the previous release.
     #[test]
     fn proofs_match_the_test_vectors() {
         let hex = |proof: &Proof| proof.iter().map(|b| format!("{b:02x}")).collect::<String>();
         let (a, b) = (node(1, "x"), node(2, "x"));
-        let known = [
-            (
-                VERSION_TRACES,
-                "e2dcbfbb899d630ebce469732f6b1abf7f29a1a5c7b249a678e8ccffeb536ad6",
-                "31fac4434b49dce80db5e65fd5f4889b0674c53a299c8d847ff73af9c9cd3e43",
-            ),
-            (
-                VERSION_PAST,
-                "6eabc40472f5b3fcde95731fd471a92b32fa736acd48bd75a2d54ffc37614cb3",
-                "ca9918303fe6f238a54e3da0086d08f1b46c8da1b25c1ef74ff9e2047d821d0c",
-            ),
+        let mut dialing = Dialing::begin(&a, NodeId(2), 9, [1; 32]);
+        dialing.hello = Hello { version_min: 1, version_max: 6, ..dialing.hello };
+        let offering =
+            Offering::begin(&b, dialing.hello, [2; 32], remembers(&dialing.hello)).unwrap();
+        let Transcript { offer, past, .. } = offering.transcript;
+        let (own, _) = dialing.answer(&offer, past, CLAIMS, &offering.proof).unwrap();
+        let expected = [
+            "e375a6cb2f003e53d0ed7126b34c5f1762a03304ecb099c45bf7ff6fdef3991b",
+            "c7ce670ca8c60ba73d26a0b8fdabd2f97dc88d9fda9854453433383b49594bdf",
         ];
-        for (version, listener, dialer) in known {
-            let mut dialing = Dialing::begin(&a, NodeId(2), 9, [1; 32]);
-            dialing.hello.version_max = version;
-            let offering =
-                Offering::begin(&b, dialing.hello, [2; 32], remembers(&dialing.hello)).unwrap();
-            assert_eq!(hex(&offering.proof), listener);
-            let Transcript { offer, past, .. } = offering.transcript;
-            let (own, _) =
-                dialing.answer(&offer, past, Claims::default(), &offering.proof).unwrap();
-            assert_eq!(hex(&own), dialer);
-        }
+        assert_eq!([hex(&offering.proof), hex(&own)], expected);
     }
 
     #[test]
@@ -580,13 +549,12 @@ mod tests {
             Offering::begin(&b, hello, [2; 32], remembers(&hello))
                 .map(|offering| offering.transcript.offer.version)
         };
-        let none = Err(Refusal::Version { min: 1, max: 6 });
-        assert_eq!(offered(1, 1), Ok(1));
-        assert_eq!(offered(0, 9), Ok(6));
-        assert_eq!(offered(2, 3), Ok(3));
-        assert_eq!(offered(7, 9), none);
-        assert_eq!(offered(0, 0), none);
-        assert_eq!(offered(3, 1), none, "an empty range");
+        let none = Err(Refusal::Version { min: 6, max: 7 });
+        assert_eq!(offered(1, 6), Ok(6));
+        assert_eq!(offered(0, 9), Ok(7));
+        assert_eq!(offered(1, 5), none);
+        assert_eq!(offered(8, 9), none);
+        assert_eq!(offered(7, 6), none, "an empty range");
     }
 
     #[test]

@@ -33,6 +33,7 @@ pub mod link;
 pub mod listen;
 pub mod net;
 mod peer_addresses;
+mod release_check;
 mod saturation;
 pub mod send_queue;
 mod silence;
@@ -57,7 +58,7 @@ use simpledynamo_base::{
 };
 use simpledynamo_protocol::{
     message::{Message, MessageClass},
-    node::{founding::FoundingClaim, incarnation::PeerRecollection},
+    node::{founding::FoundingClaim, incarnation::PeerRecollection, release::ReleaseVerdict},
     ring::{NodeId, Ring},
     time::WallMillis,
 };
@@ -107,6 +108,12 @@ pub trait Inbound: 'static {
 
     /// Decides on an authenticated peer by its claim, before any message is exchanged.
     fn check_claims(&self, peer: PeerIdentity, claims: Claims) -> Result<(), Refusal>;
+
+    /// Records that `peer` reads this data format.
+    fn record_format(&self, peer: PeerIdentity, data_format: u32);
+
+    /// Decides on a peer whose handshake does not tell its release.
+    fn judge_release(&self, peer: PeerIdentity) -> ReleaseVerdict;
 
     /// Returns this node's ring map.
     fn ring(&self) -> Ring;
@@ -202,19 +209,18 @@ impl Bridge {
             me,
             cluster_id: settings.cluster_id,
             secrets: RefCell::new(keys(&settings.secrets)),
+            version_max: hello::VERSION_MAX,
         });
         let Bridge { links, counters } = self;
         let addresses = Rc::new(PeerAddresses::default());
         let dial_back = Rc::new(DialBack::new(credentials.clone(), addresses.clone()));
-        let redialing = |dialed_us| {
-            Rc::new(Redialing { inbound: inbound.clone(), links: links.clone(), dialed_us })
-        };
-        let (peer_bytes, tombstone_grace) = (settings.limits.peer_bytes, settings.tombstone_grace);
+        let redialing = Rc::new(Redialing { inbound: inbound.clone(), links: links.clone() });
+        let peer_bytes = settings.limits.peer_bytes;
         let dialing = (credentials.clone(), dial_back.clone(), addresses.clone());
-        let parts = (net.clone(), redialing(false), recorder.clone(), counters.clone());
+        let parts = (net.clone(), redialing.clone(), recorder.clone(), counters.clone());
         let start_link = Box::new(move |peer| {
             let (net, inbound, recorder, counters) = parts.clone();
-            let link = Link::new(LinkConfig { peer, peer_bytes, tombstone_grace }, counters);
+            let link = Link::new(LinkConfig { peer, peer_bytes }, counters);
             let run = link.clone().run(net, dialing.clone(), inbound, recorder);
             (link, spawn_local(run).abort_handle())
         });
@@ -223,7 +229,7 @@ impl Bridge {
             credentials.clone(),
             dial_back,
             (settings.limits.frame_bytes, settings.request_lifetime()),
-            redialing(true),
+            redialing,
             links.clone(),
             counters.clone(),
             recorder.clone(),
@@ -274,7 +280,6 @@ fn keys(secrets: &[Secret]) -> Vec<Vec<u8>> {
 struct Redialing {
     inbound: Rc<dyn Inbound>,
     links: Links,
-    dialed_us: bool,
 }
 
 impl Inbound for Redialing {
@@ -290,14 +295,16 @@ impl Inbound for Redialing {
         for (id, link) in &*self.links.0.read() {
             if *id != peer.id {
                 link.redial_soon();
-            } else if self.dialed_us {
-                link.dialed_by(peer);
             }
         }
         self.inbound.met(peer);
     }
 
     fn admitted(&self, peer: PeerIdentity) {
+        // The release check needs a working link, and comes before `met`.
+        if let Some(link) = self.links.0.read().get(&peer.id) {
+            link.dialed_by(peer);
+        }
         self.inbound.admitted(peer);
     }
 
@@ -319,6 +326,14 @@ impl Inbound for Redialing {
 
     fn check_claims(&self, peer: PeerIdentity, claims: Claims) -> Result<(), Refusal> {
         self.inbound.check_claims(peer, claims)
+    }
+
+    fn record_format(&self, peer: PeerIdentity, data_format: u32) {
+        self.inbound.record_format(peer, data_format);
+    }
+
+    fn judge_release(&self, peer: PeerIdentity) -> ReleaseVerdict {
+        self.inbound.judge_release(peer)
     }
 
     fn ring(&self) -> Ring {
@@ -396,7 +411,7 @@ impl BridgeSender {
         }
     }
 
-    /// Whether `peer` is connected and supports conditional accepts, and its clock is known.
+    /// Whether `peer` is connected and its clock is known, as a conditional accept requires.
     #[doc(hidden)]
     pub fn supports_conditional_accepts(&self, peer: NodeId) -> bool {
         self.links.0.read().get(&peer).is_some_and(Link::supports_conditional_accepts)
@@ -540,13 +555,6 @@ impl BridgeHandle {
     #[must_use]
     pub fn take_drops(&self, peer: NodeId) -> bool {
         self.links_by_peer().get(&peer).is_some_and(Link::take_drops)
-    }
-
-    /// Whether `peer` is connected, and so old that it may answer no status poll.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn predates_status(&self, peer: NodeId) -> bool {
-        self.links_by_peer().get(&peer).is_some_and(Link::predates_status)
     }
 
     #[must_use]

@@ -25,11 +25,10 @@ use super::{
     Counters, Inbound, LinkStats, PeerIdentity, codec,
     dial_back::DialBack,
     handshake::{self, HandshakeError},
-    hello::{
-        Credentials, Refusal, VERSION_ACCEPT_IF, VERSION_BATCHES, VERSION_PAST, VERSION_TRACES,
-    },
+    hello::{Credentials, Refusal},
     net::Net,
     peer_addresses::PeerAddresses,
+    release_check,
     saturation::Backlog,
     send_queue::{Dropped, FrameKind, FrameNumber, SendQueue},
     silence::Silence,
@@ -47,7 +46,7 @@ use simpledynamo_protocol::{
     message::{AcceptIf, Message, MessageClass, Request},
     ring::NodeId,
     routing::STALL_MAX,
-    time::{Now, WallMillis},
+    time::WallMillis,
 };
 use std::{
     future::poll_fn,
@@ -106,7 +105,6 @@ pub enum Sent {
 pub(super) struct LinkConfig {
     pub peer: NodeId,
     pub peer_bytes: usize,
-    pub tombstone_grace: Duration,
 }
 
 /// The sending end. Cheap to clone, and usable from any thread.
@@ -161,15 +159,11 @@ struct Queue {
     silence: Silence,
     backlog: Backlog,
     drops: Drops,
-    /// The protocol version of the last connection.
-    version: u16,
-    /// The peer's version cannot read traces.
-    omit_traces: bool,
-    clock: PeerClock,
+    /// The peer's steady clock is at least this many milliseconds ahead of this node's.
+    clock_ahead: Option<i64>,
     /// An incarnation of the peer and its first measured clock offset, in milliseconds. Steady
     /// clocks are never set, so the offset should stay constant.
     first_ahead: Option<(u64, i64)>,
-    traced: bool,
     /// The earliest expiry of the queued requests that carry [`NO_DEADLINE`].
     first_expiry: Option<WallMillis>,
 }
@@ -177,41 +171,6 @@ struct Queue {
 /// The deadline of a request that is sent before the receiver's clock is known. The receiver then
 /// counts the request's lifetime from the start of the connection.
 pub(super) const NO_DEADLINE: WallMillis = u64::MAX;
-
-/// What is known about a peer's steady clock.
-#[derive(Clone, Copy, Default)]
-enum PeerClock {
-    #[default]
-    Unknown,
-    /// An older peer, which checks deadlines against its wall clock. Deadlines sent to it are
-    /// extended by half the tombstone grace period.
-    OldVersion,
-    /// The peer's clock is at least this many milliseconds ahead of this node's steady clock.
-    Ahead(i64),
-}
-
-impl PeerClock {
-    /// Converts a request's deadline to the peer's clock. `now` reads this node's clocks.
-    fn deadline_of(
-        self,
-        request: &Request,
-        now: impl FnOnce() -> Now,
-        grace: Duration,
-    ) -> WallMillis {
-        match self {
-            PeerClock::Unknown => NO_DEADLINE,
-            PeerClock::OldVersion => {
-                let now = now();
-                let half = u64::try_from(grace.as_millis() / 2).unwrap_or(u64::MAX);
-                // Convert the deadline from the monotonic (steady) clock to the wall clock. The two
-                // differ if the wall clock has been set.
-                let ahead = now.wall.cast_signed().saturating_sub(now.steady.cast_signed());
-                request.expires.saturating_add_signed(ahead).saturating_add(half)
-            }
-            PeerClock::Ahead(by) => request.expires.saturating_add_signed(by),
-        }
-    }
-}
 
 #[derive(Clone, Copy, Default)]
 enum State {
@@ -320,18 +279,16 @@ impl Link {
             self.0.config.peer_bytes.saturating_sub(waiting)
         };
         let is_first = queue.waiting.is_empty();
-        let trace = trace.filter(|_| !queue.omit_traces);
-        queue.traced |= trace.is_some();
         let timed = match message {
             Message::Request(request) => {
-                let clock = recorder.clock();
-                if request.expires < clock.steady() {
+                if request.expires < recorder.clock().steady() {
                     // Drop the expired request. If the peer's clock is unknown, it would be sent
                     // with `NO_DEADLINE` and get a new lifetime.
                     return Err(Sent::TooLate);
                 }
-                let expires =
-                    queue.clock.deadline_of(request, || clock.now(), self.0.config.tombstone_grace);
+                let expires = queue
+                    .clock_ahead
+                    .map_or(NO_DEADLINE, |by| request.expires.saturating_add_signed(by));
                 if expires == NO_DEADLINE {
                     let first = queue.first_expiry.get_or_insert(request.expires);
                     *first = request.expires.min(*first);
@@ -339,11 +296,10 @@ impl Link {
                 Some(Request { expires, ..request.clone() }.into())
             }
             Message::AcceptIf(request) => {
-                let expires = match queue.clock {
-                    PeerClock::Ahead(by) => request.expires.saturating_add_signed(by),
-                    // Unlike a request, the message must not get a new lifetime, so it is sent as expired.
-                    PeerClock::Unknown | PeerClock::OldVersion => 0,
-                };
+                // Unlike a request, the message must not get a new lifetime, so it is sent as
+                // expired while the peer's clock is unknown.
+                let expires =
+                    queue.clock_ahead.map_or(0, |by| request.expires.saturating_add_signed(by));
                 Some(AcceptIf { expires, ..request.clone() }.into())
             }
             _ => None,
@@ -394,7 +350,7 @@ impl Link {
     pub(super) fn count_poll(&self) {
         let mut queue = self.0.queue.lock();
         let is_connected = matches!(queue.state, State::Connected(_));
-        if is_connected && queue.version >= VERSION_PAST && queue.silence.poll() {
+        if is_connected && queue.silence.poll() {
             queue.close("the peer does not answer");
             self.0.wake.notify_one();
         }
@@ -409,12 +365,6 @@ impl Link {
             Drops::None | Drops::Ended => Drops::None,
         };
         before == Drops::Ended
-    }
-
-    /// Whether the peer is connected, and so old that it may answer no status poll.
-    pub(super) fn predates_status(&self) -> bool {
-        let queue = self.0.queue.lock();
-        matches!(queue.state, State::Connected(_)) && queue.version < VERSION_PAST
     }
 
     /// Skips the current or next backoff, so that a peer that has just started is reached sooner.
@@ -445,7 +395,7 @@ impl Link {
         if baseline.is_some_and(|(_, first)| by.saturating_sub(first) > most) {
             return true;
         }
-        queue.clock = PeerClock::Ahead(by);
+        queue.clock_ahead = Some(by);
         false
     }
 
@@ -458,8 +408,7 @@ impl Link {
 
     pub(super) fn supports_conditional_accepts(&self) -> bool {
         let queue = self.0.queue.lock();
-        matches!((queue.state, queue.clock), (State::Connected(_), PeerClock::Ahead(_)))
-            && queue.version >= VERSION_ACCEPT_IF
+        matches!(queue.state, State::Connected(_)) && queue.clock_ahead.is_some()
     }
 
     pub(super) fn waiting(&self) -> usize {
@@ -513,8 +462,8 @@ impl Link {
             let began = Instant::now();
             let dialing = self.dial(&net, &credentials, &addresses, &*inbound);
             let dialed = self.attempt(dialing).await;
-            match dialed.and_then(|dialed| refuse_stale_peer(dialed, &*inbound)) {
-                Ok((stream, identity, version)) => {
+            match dialed {
+                Ok((stream, identity)) => {
                     dial_back.note(identity);
                     addresses.answered(peer);
                     let logs = &self.0.logs;
@@ -522,10 +471,9 @@ impl Link {
                         .info(|| format!("connected to node {peer} at {}", addresses.name(peer)));
                     let since = Instant::now();
                     self.0.queue.lock().waiting.set_handshake_time(since - began);
-                    self.connected(identity, version, &recorder);
+                    self.connected(identity, &recorder);
                     inbound.met(identity);
-                    let sends_batches = N::BATCHES && version >= VERSION_BATCHES;
-                    let end = self.write_frames(stream, sends_batches, &recorder).await;
+                    let end = self.write_frames(stream, N::BATCHES, &recorder).await;
                     self.0.logs.ended.info(|| format!("connection to node {peer} ended: {end}"));
                     self.lost();
                     failures = if since.elapsed() >= STABLE_AFTER { 0 } else { failures + 1 };
@@ -583,7 +531,7 @@ impl Link {
         credentials: &Credentials,
         addresses: &Rc<PeerAddresses>,
         inbound: &dyn Inbound,
-    ) -> Result<(N::Stream, PeerIdentity, u16), HandshakeError> {
+    ) -> Result<(N::Stream, PeerIdentity), HandshakeError> {
         let peer = self.0.config.peer;
         let flag = if inbound.ring().epoch() > 0 { super::hello::RING_HAS_CHANGED } else { 0 };
         let number = (self.0.connections.fetch_add(1, Ordering::Relaxed) + 1) | flag;
@@ -591,7 +539,12 @@ impl Link {
         let mut stream = net.connect(socket, host).await?;
         let dialed = handshake::dial(&mut stream, credentials, peer, number, inbound).await;
         let (identity, version) = dialed?;
-        Ok((stream, identity, version))
+        // The peer has restarted from an outdated data directory.
+        if let Some(incarnation) = inbound.newer_incarnation(identity) {
+            return Err(HandshakeError::Refusing(Refusal::Stale { incarnation, connection: 0 }));
+        }
+        release_check::poll(&mut stream, inbound, identity, version).await?;
+        Ok((stream, identity))
     }
 
     /// Writes queued frames until the connection ends. Returns the reason.
@@ -641,7 +594,7 @@ impl Link {
         let mut dropped = Dropped::default();
         let frames = queue.waiting.pop(batch, self.0.config.peer_bytes, &mut dropped);
         if queue.waiting.is_empty() {
-            (queue.traced, queue.first_expiry) = (false, None);
+            queue.first_expiry = None;
         }
         if frames == 0 {
             queue.backlog.end();
@@ -707,27 +660,16 @@ impl Link {
         self.complete(stream.flush()).await
     }
 
-    fn connected(&self, identity: PeerIdentity, version: u16, recorder: &Recorder) {
+    fn connected(&self, identity: PeerIdentity, recorder: &Recorder) {
         let mut queue = self.0.queue.lock();
         queue.state = State::Connected(identity);
         queue.silence.restart();
-        queue.version = version;
-        queue.omit_traces = version < VERSION_TRACES;
-        if version < VERSION_PAST {
-            queue.clock = PeerClock::OldVersion;
-        }
-        let why = if queue.omit_traces && queue.traced {
-            // A downgraded peer cannot read frames with traces.
-            Some("that node was set back to an older version")
-        } else {
-            // The new connection would give an expired request a new lifetime.
-            let has_expired = queue.first_expiry.is_some_and(|at| at < recorder.clock().steady());
-            has_expired.then_some("its time is up")
-        };
-        let dropped = why.map(|why| (queue.take_frames(), why));
+        // The new connection would give an expired request a new lifetime.
+        let has_expired = queue.first_expiry.is_some_and(|at| at < recorder.clock().steady());
+        let dropped = has_expired.then(|| queue.take_frames());
         drop(queue);
-        if let Some((dropped, why)) = dropped {
-            self.count_unconnected(&dropped, why, recorder);
+        if let Some(dropped) = dropped {
+            self.count_unconnected(&dropped, "its time is up", recorder);
         }
         self.0.counters.lock().connects += 1;
     }
@@ -769,14 +711,14 @@ impl Queue {
     /// restarted.
     fn dial(&mut self) {
         self.state = State::Dialing;
-        self.clock = PeerClock::Unknown;
+        self.clock_ahead = None;
         self.waiting.fall_behind();
     }
 
     /// Keeps the queued and the following frames for the next connection.
     fn close(&mut self, why: &'static str) {
         self.state = State::Closing(why);
-        self.clock = PeerClock::Unknown;
+        self.clock_ahead = None;
     }
 
     fn fall_behind(&mut self) {
@@ -792,7 +734,7 @@ impl Queue {
     }
 
     fn take_frames(&mut self) -> Dropped {
-        (self.traced, self.first_expiry) = (false, None);
+        self.first_expiry = None;
         self.waiting.clear()
     }
 }
@@ -809,19 +751,6 @@ async fn end_of_turn() {
             Poll::Pending
         })
         .await;
-    }
-}
-
-/// Refuses a peer that restarted from an outdated data directory.
-fn refuse_stale_peer<S>(
-    (stream, peer, version): (S, PeerIdentity, u16),
-    inbound: &dyn Inbound,
-) -> Result<(S, PeerIdentity, u16), HandshakeError> {
-    match inbound.newer_incarnation(peer) {
-        None => Ok((stream, peer, version)),
-        Some(incarnation) => {
-            Err(HandshakeError::Refusing(Refusal::Stale { incarnation, connection: 0 }))
-        }
     }
 }
 
@@ -846,7 +775,7 @@ mod tests {
     #[test]
     fn an_expired_request_does_not_reach_a_new_connection() {
         let (peer, recorder) = (NodeId(2), Recorder::off(Clock::system()));
-        let config = LinkConfig { peer, peer_bytes: 1 << 20, tombstone_grace: Duration::ZERO };
+        let config = LinkConfig { peer, peer_bytes: 1 << 20 };
         let link = Link::new(config, Arc::default());
         let send = |lifetime| {
             let request = Request {
@@ -862,7 +791,7 @@ mod tests {
             link.send(&request.into(), 0, Origin::default(), &recorder).0
         };
         let connect = || {
-            link.connected(PeerIdentity { id: peer, store: 1, incarnation: 1 }, 3, &recorder);
+            link.connected(PeerIdentity { id: peer, store: 1, incarnation: 1 }, &recorder);
             link.waiting()
         };
         assert_eq!(send(3_600_000), Sent::Queued);
@@ -879,7 +808,7 @@ mod tests {
     fn a_link_counts_only_its_own_losses() {
         let (counters, recorder) = (Arc::default(), Recorder::off(Clock::system()));
         let [dead, healthy] = [2, 3].map(NodeId).map(|peer| {
-            let config = LinkConfig { peer, peer_bytes: 1 << 20, tombstone_grace: Duration::ZERO };
+            let config = LinkConfig { peer, peer_bytes: 1 << 20 };
             Link::new(config, Arc::clone(&counters))
         });
         dead.lost();
@@ -894,7 +823,7 @@ mod tests {
     #[test]
     fn a_conditional_accept_expires_by_the_peers_clock() {
         let (peer, recorder) = (NodeId(2), Recorder::off(Clock::system()));
-        let config = LinkConfig { peer, peer_bytes: 1 << 20, tombstone_grace: Duration::ZERO };
+        let config = LinkConfig { peer, peer_bytes: 1 << 20 };
         let link = Link::new(config, Arc::default());
         let sent_expiry = || {
             let record =
@@ -910,12 +839,10 @@ mod tests {
             }
         };
         let identity = PeerIdentity { id: peer, store: 1, incarnation: 1 };
-        link.connected(identity, VERSION_ACCEPT_IF, &recorder);
+        link.connected(identity, &recorder);
         assert_eq!((link.supports_conditional_accepts(), sent_expiry()), (false, 0));
         link.update_peer_clock(1, -2_000, true);
         assert_eq!((link.supports_conditional_accepts(), sent_expiry()), (true, 3_000));
-        link.connected(identity, VERSION_PAST, &recorder);
-        assert!(!link.supports_conditional_accepts());
     }
 
     #[test]

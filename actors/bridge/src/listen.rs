@@ -23,9 +23,10 @@ use super::{
     codec::{CodecError, Decoded, Decoder},
     dial_back::{DialBack, Dialer},
     handshake::{self, HandshakeError, IDENTIFY_ONLY, with_timeout},
-    hello::{Credentials, Hello, RING_HAS_CHANGED, Refusal, VERSION_PAST},
+    hello::{Authenticated, Credentials, Hello, RING_HAS_CHANGED, Refusal, VERSION_MAX},
     link::{CONNECTION_LOG_BURST, NO_DEADLINE},
     net::Net,
+    release_check,
     saturation::Backlog,
 };
 use crate::flow::Recorder;
@@ -34,9 +35,9 @@ use parking_lot::Mutex;
 use simpledynamo_base::common::{log_limit::LogLimiter, open_files::UNAUTHENTICATED_MAX};
 use simpledynamo_protocol::{
     message::Message,
-    node::incarnation::PeerRecollection,
+    node::{incarnation::PeerRecollection, release::ReleaseVerdict},
     ring::NodeId,
-    time::{Now, WallMillis},
+    time::WallMillis,
 };
 use std::{
     cell::RefCell,
@@ -60,6 +61,7 @@ const IDLE_CAPACITY_MAX: usize = 1024 * 1024;
 /// Pause after a failed accept. The process is out of file descriptors, and an immediate retry
 /// would spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const SUPERSEDED: &str = "superseded by a newer one";
 
 #[derive(Clone)]
 pub(super) struct PeerListener(Rc<Shared>);
@@ -195,7 +197,8 @@ impl PeerListener {
         dialed: SocketAddr,
     ) -> Result<Option<Admitted>, HandshakeError> {
         let shared = &self.0;
-        let (mut verified, mut by_wall, mut dialer) = (Ok(()), false, None);
+        let mut verified = Ok(());
+        let mut dialer = None;
         let mut lacks_map = false;
         let remembers = async |hello: &Hello| {
             let Hello { from, store, incarnation, connection, .. } = *hello;
@@ -205,7 +208,6 @@ impl PeerListener {
                     connection & RING_HAS_CHANGED != 0 && shared.inbound.ring().has_sole_founder();
                 return lacks_map.then(Default::default);
             }
-            by_wall = hello.version_max < VERSION_PAST;
             let peer = PeerIdentity { id: from, store, incarnation };
             if connection != IDENTIFY_ONLY {
                 let past = shared.inbound.past(from, store);
@@ -224,7 +226,7 @@ impl PeerListener {
             };
             Some((past, shared.inbound.claim(peer)))
         };
-        let (peer, connection, claims) =
+        let Authenticated { peer, connection, version, claims } =
             handshake::accept_hello(stream, &shared.credentials, remembers).await?;
         if lacks_map {
             shared.inbound.lacks_ring_map(peer.id);
@@ -239,16 +241,20 @@ impl PeerListener {
             return Err(error);
         }
         if let Err(refusal) = shared.inbound.check_claims(peer, claims) {
-            // An older version cannot read the reason.
-            let sent = claims.theirs.map_or(Refusal::WrongCluster, |_| refusal);
-            let _ = handshake::refuse::<_, ()>(stream, sent).await;
-            return Err(HandshakeError::Refusing(refusal));
+            return handshake::refuse(stream, refusal).await;
         }
         if connection == IDENTIFY_ONLY {
             return handshake::welcome(stream).await.map(|()| None);
         }
         if let Some(incarnation) = shared.inbound.newer_incarnation(peer) {
             return handshake::refuse(stream, Refusal::Stale { incarnation, connection: 0 }).await;
+        }
+        if let ReleaseVerdict::Refuse(why) = release_check::verdict(&*shared.inbound, peer, version)
+        {
+            // The peer logs this as a request to upgrade it.
+            let sent = Refusal::Version { min: VERSION_MAX, max: VERSION_MAX };
+            let _ = handshake::refuse::<_, ()>(stream, sent).await;
+            return Err(HandshakeError::Release(why));
         }
         let taken = shared.active.borrow_mut().take(peer, connection);
         let current = match taken {
@@ -266,13 +272,19 @@ impl PeerListener {
         // The peer may send from the next line on, even if this process is paused meanwhile.
         let since = shared.recorder.clock().steady();
         handshake::welcome(stream).await?;
-        Ok(Some(Admitted { peer, close: current, by_wall, since }))
+        let held = tokio::select! {
+            biased;
+            () = current.notified() => return Err(io::Error::other(SUPERSEDED).into()),
+            held = release_check::hold_back(stream, &*shared.inbound, peer, version) => held?,
+        };
+        Ok(Some(Admitted { peer, close: current, since, held }))
     }
 
     fn log_rejection(&self, from: SocketAddr, error: &HandshakeError) {
         match error {
             HandshakeError::Refused(_)
             | HandshakeError::Refusing(_)
+            | HandshakeError::Release(_)
             | HandshakeError::Elsewhere { .. }
             | HandshakeError::DialBackFailed { .. } => {
                 self.0.counters.lock().refused += 1;
@@ -294,15 +306,27 @@ impl PeerListener {
     async fn read<S: AsyncRead + Unpin>(
         &self,
         mut stream: S,
-        admitted: &Admitted,
+        Admitted { peer, close, since, held }: Admitted,
     ) -> io::Result<()> {
         let decoder = Decoder::new(self.0.frame_bytes);
-        let mut received = BytesMut::new();
+        let mut received = held;
         let lifetime = self.0.request_lifetime.as_millis();
         let lifetime = u64::try_from(lifetime).unwrap_or(u64::MAX);
-        let first_deadline = admitted.since.saturating_add(lifetime);
+        let first_deadline = since.saturating_add(lifetime);
         let mut backlog = Backlog::default();
-        let mut superseded = std::pin::pin!(admitted.close.notified());
+        let mut superseded = std::pin::pin!(close.notified());
+        let receive = |received: &mut BytesMut, read: usize| {
+            self.0.recorder.turn();
+            self.0.counters.lock().bytes_in += read as u64;
+            self.0.inbound.heard(peer.id);
+            self.deliver(&decoder, received, peer, first_deadline).map_err(|error| {
+                self.0.counters.lock().damaged += 1;
+                io::Error::new(io::ErrorKind::InvalidData, error)
+            })
+        };
+        if let held @ 1.. = received.len() {
+            receive(&mut received, held)?;
+        }
         loop {
             if received.is_empty() && received.capacity() > IDLE_CAPACITY_MAX {
                 received = BytesMut::new();
@@ -310,7 +334,7 @@ impl PeerListener {
             received.reserve(READ_BYTES);
             let read = tokio::select! {
                 biased;
-                () = &mut superseded => return Err(io::Error::other("superseded by a newer one")),
+                () = &mut superseded => return Err(io::Error::other(SUPERSEDED)),
                 read = stream.read_buf(&mut received) => match read {
                     // TLS reports a missing close_notify as an error, but frames delimit
                     // themselves.
@@ -321,17 +345,11 @@ impl PeerListener {
             if read == 0 {
                 return Ok(());
             }
-            self.0.recorder.turn();
-            self.0.counters.lock().bytes_in += read as u64;
-            self.0.inbound.heard(admitted.peer.id);
-            self.deliver(&decoder, &mut received, admitted, first_deadline).map_err(|error| {
-                self.0.counters.lock().damaged += 1;
-                io::Error::new(io::ErrorKind::InvalidData, error)
-            })?;
+            receive(&mut received, read)?;
             if received.is_empty() {
                 backlog.end();
             } else if backlog.persists()
-                && let Some(link) = self.0.links.0.read().get(&admitted.peer.id)
+                && let Some(link) = self.0.links.0.read().get(&peer.id)
             {
                 link.mark_saturated();
             }
@@ -344,7 +362,7 @@ impl PeerListener {
         &self,
         decoder: &Decoder,
         received: &mut BytesMut,
-        admitted: &Admitted,
+        peer: PeerIdentity,
         first_deadline: WallMillis,
     ) -> Result<(), CodecError> {
         loop {
@@ -359,18 +377,14 @@ impl PeerListener {
                     continue;
                 }
             };
-            if let Message::Request(request) = &mut message {
-                if request.expires == NO_DEADLINE {
-                    request.expires = first_deadline;
-                } else if admitted.by_wall {
-                    let Now { wall, steady, .. } = self.0.recorder.clock().now();
-                    let ahead = wall.cast_signed().saturating_sub(steady.cast_signed());
-                    request.expires = request.expires.saturating_add_signed(-ahead);
-                }
+            if let Message::Request(request) = &mut message
+                && request.expires == NO_DEADLINE
+            {
+                request.expires = first_deadline;
             }
             // Unlock the counters before delivery: the receiver may send, which locks them too.
             self.0.counters.lock().frames_in += 1;
-            let PeerIdentity { id, incarnation, .. } = admitted.peer;
+            let PeerIdentity { id, incarnation, .. } = peer;
             let bytes = before - received.len();
             let cause = self.0.recorder.received(id, incarnation, &message, trace, bytes);
             self.0.inbound.deliver(id, message, epoch, cause);
@@ -382,10 +396,10 @@ struct Admitted {
     peer: PeerIdentity,
     /// Notified when a newer connection of the peer replaces this one.
     close: Rc<Notify>,
-    /// Whether the peer is of an older version, which sends request deadlines in wall-clock time.
-    by_wall: bool,
     /// A time of the steady clock before which the peer has sent no message.
     since: WallMillis,
+    /// The bytes that have arrived during the release check.
+    held: BytesMut,
 }
 
 /// Removes a connection from [`OpenConnections`] when its task ends.
@@ -409,7 +423,7 @@ impl ConnectionGuard {
         let lines = Rc::clone(listener.0.logs.borrow_mut().entry(peer.id).or_default());
         lines.connected.info(|| format!("node {} connected from {from}", peer.id));
         listener.0.inbound.met(peer);
-        let end = listener.read(stream, &admitted).await;
+        let end = listener.read(stream, admitted).await;
         let end = end.map_or_else(|error| error.to_string(), |()| "the peer closed it".to_owned());
         lines.ended.info(|| format!("connection from node {} ended: {end}", peer.id));
     }

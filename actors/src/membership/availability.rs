@@ -3,8 +3,6 @@
 //! A peer counts if its last [`Condition`] shows that it votes and is newer than [`SILENCE`]. A
 //! partitioned or refused node thus notices without any client traffic. If a peer is silent that
 //! long and returns with the same incarnation, there was a partition, and anti-entropy starts.
-//!
-//! Caveat: peers of the oldest protocol versions send no status. They count while connected.
 
 use super::Membership;
 use crate::{
@@ -32,14 +30,12 @@ const STALL_THRESHOLD: Duration = Duration::from_secs(STATUS_INTERVAL.as_secs() 
 
 #[derive(Debug)]
 pub(super) struct PollTimes {
-    first: Instant,
     last: Instant,
 }
 
 impl PollTimes {
     pub(super) fn new() -> PollTimes {
-        let now = Instant::now();
-        PollTimes { first: now, last: now }
+        PollTimes { last: Instant::now() }
     }
 }
 
@@ -75,11 +71,7 @@ impl Membership {
         let settings = &self.settings;
         let quorum = (settings.read_quorum.max(settings.write_quorum), settings.ring.replicas());
         unserved(&self.ring, settings.me, quorum, |node| {
-            if node == settings.me {
-                self.phase == Phase::Serving
-            } else {
-                self.votes(node, self.deps.bridge.predates_status(node))
-            }
+            if node == settings.me { self.phase == Phase::Serving } else { self.votes(node) }
         })
     }
 
@@ -104,20 +96,17 @@ impl Membership {
     /// Polls a peer that has just polled this node, because it may have started to vote.
     pub(super) fn poll_back(&mut self, peer: NodeId) {
         // Poll back only if this node votes: two non-voters would poll each other in a tight loop.
-        if self.phase == Phase::Serving && !self.votes(peer, false) {
+        if self.phase == Phase::Serving && !self.votes(peer) {
             self.request_status(peer);
         }
     }
 
-    fn votes(&self, peer: NodeId, predates_status: bool) -> bool {
+    fn votes(&self, peer: NodeId) -> bool {
         let incarnation = self.met.get(&peer).map(|met| met.incarnation);
-        let status = self.exchange.peers().of(peer);
-        match status.filter(|status| {
-            incarnation.is_none_or(|incarnation| status.status.incarnation == incarnation)
-        }) {
-            Some(status) => status.status.ready && status.heard.elapsed() < SILENCE,
-            None => predates_status && self.polls.first.elapsed() >= SILENCE,
-        }
+        self.exchange.peers().of(peer).is_some_and(|PeerStatus { status, heard, .. }| {
+            let is_current = incarnation.is_none_or(|met| status.incarnation == met);
+            is_current && status.ready && heard.elapsed() < SILENCE
+        })
     }
 
     fn is_stalled(&self) -> bool {

@@ -36,7 +36,7 @@ pub(super) struct ClaimCheck<'a> {
 
 impl ClaimCheck<'_> {
     pub(super) fn run(&self, claims: Claims) -> Result<(), Refusal> {
-        let theirs = claims.theirs.unwrap_or(FoundingClaim::OF_OLDER_VERSION);
+        let theirs = claims.theirs;
         // Another handshake may have given this node an id since it sent its claim.
         let verdict = judge(own_claim(&self.identity(), self.peers, &self.ring, self.peer), theirs);
         #[cfg(feature = "broken-rules")]
@@ -48,7 +48,6 @@ impl ClaimCheck<'_> {
         match self.persist(verdict, theirs) {
             Ok(None) => {
                 self.record(match claims.own.founding.id().or(theirs.founding.id()) {
-                    _ if claims.theirs.is_none() => PeerFounding::OlderVersion,
                     Some(_) => PeerFounding::Same,
                     None => PeerFounding::Pending,
                 });

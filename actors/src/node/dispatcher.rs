@@ -22,7 +22,7 @@ use crate::{
 };
 use simpledynamo_protocol::{
     message::{Actor, Envelope, Message, News, Topic},
-    node::{founding::FoundingClaim, incarnation::PeerRecollection},
+    node::{founding::FoundingClaim, incarnation::PeerRecollection, release::ReleaseVerdict},
     ring::{NodeId, Ring},
 };
 use std::{
@@ -207,6 +207,16 @@ impl Inbound for Dispatcher {
     fn check_claims(&self, peer: PeerIdentity, claims: Claims) -> Result<(), Refusal> {
         let Dispatcher { identity, peers, fatal, .. } = self;
         ClaimCheck { identity, peers, fatal, ring: self.ring.get(), peer }.run(claims)
+    }
+
+    fn record_format(&self, peer: PeerIdentity, data_format: u32) {
+        self.peers.releases().record(peer.id, peer.incarnation, data_format);
+    }
+
+    fn judge_release(&self, peer: PeerIdentity) -> ReleaseVerdict {
+        let stored_format = self.identity().data_format();
+        let ring = self.ring.get();
+        self.peers.releases().judge(peer.id, peer.incarnation, self.me, &ring, stored_format)
     }
 
     fn ring(&self) -> Ring {

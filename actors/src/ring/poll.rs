@@ -4,7 +4,6 @@ use super::RingState;
 use crate::{messages::AskInventory, replica::AskReadyRanges};
 use simpledynamo_protocol::{
     message::{AskRingReport, RingReport, RpcId},
-    node::founding::PeerFounding,
     ring::{
         NodeId,
         report::{NodeReport, RingReports},
@@ -80,10 +79,7 @@ impl RingState {
     }
 
     pub(super) async fn answer_poll(&self, from: NodeId, AskRingReport { rpc }: AskRingReport) {
-        if let Some(mut report) = self.own_report().await {
-            if self.deps.peers.foundings().of(from) == Some(PeerFounding::OlderVersion) {
-                report.paged_bytes.clear();
-            }
+        if let Some(report) = self.own_report().await {
             self.send(from, RingReport { rpc, report: Box::new(report) });
         }
     }

@@ -11,6 +11,7 @@ use simpledynamo_protocol::{
     node::{
         founding::FoundingTable,
         mismatch::{NodeLimits, PeerMismatch},
+        release::ReleaseTable,
     },
     ring::NodeId,
     routing::{DEADLINE_MAX, request_lifetime},
@@ -48,6 +49,7 @@ pub struct PeerStatuses {
     /// The newest enabled data format.
     data_format: Arc<AtomicU32>,
     foundings: Arc<Mutex<FoundingTable>>,
+    releases: Arc<Mutex<ReleaseTable>>,
     received: Arc<Mutex<BTreeMap<NodeId, u64>>>,
 }
 
@@ -55,6 +57,11 @@ impl PeerStatuses {
     /// This node's founding id, and the peers' claims.
     pub fn foundings(&self) -> MutexGuard<'_, FoundingTable> {
         self.foundings.lock()
+    }
+
+    /// The peers' releases. A refused peer has an entry there, but no status.
+    pub fn releases(&self) -> MutexGuard<'_, ReleaseTable> {
+        self.releases.lock()
     }
 
     /// Counts a read from the peer's connection. Call this before its messages are handled.
@@ -137,8 +144,10 @@ impl PeerStatuses {
 
     #[must_use]
     pub fn differences(&self) -> Vec<String> {
+        let refusals = self.releases().refusals();
         let table = self.table.read();
-        table.values().flat_map(|status| status.differences.iter()).map(str::to_owned).collect()
+        let mismatches = table.values().flat_map(|status| status.differences.iter());
+        refusals.iter().map(ToString::to_string).chain(mismatches.map(str::to_owned)).collect()
     }
 
     /// A time for which no node forgets a deletion. `grace` is this node's `tombstone_grace`. With
@@ -181,6 +190,7 @@ impl PeerStatuses {
     /// Forgets a node that has left the ring.
     #[doc(hidden)]
     pub fn remove(&self, peer: NodeId) {
+        self.releases().remove(peer);
         let mut table = self.table.write();
         table.remove(&peer);
         self.summarize(&table);

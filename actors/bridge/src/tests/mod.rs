@@ -5,5 +5,6 @@ mod codec;
 mod connections;
 mod golden;
 mod paused_receiver;
+mod releases;
 mod support;
 mod unauthenticated;

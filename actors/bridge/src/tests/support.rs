@@ -3,7 +3,7 @@
 use super::super::{
     Bridge, BridgeHandle, Inbound, PeerIdentity,
     handshake::{self, HandshakeError},
-    hello::{Claims, Credentials, Hello, Refusal},
+    hello::{Claims, Credentials, Hello, Refusal, VERSION_MAX},
     net::{Net, Tcp},
 };
 use crate::flow::{Cause, Recorder};
@@ -17,7 +17,11 @@ use simpledynamo_base::{
 use simpledynamo_protocol::{
     command::Command,
     message::{Alive, Message, Probe, Request, RpcId},
-    node::{founding::FoundingClaim, incarnation::PeerRecollection},
+    node::{
+        founding::FoundingClaim,
+        incarnation::PeerRecollection,
+        release::{ReleaseTable, ReleaseVerdict},
+    },
     record::dedup::OpId,
     ring::{NodeId, Ring},
     time::WallMillis,
@@ -255,6 +259,8 @@ struct InboxState {
     admitted: RefCell<Vec<PeerIdentity>>,
     past: Cell<PeerRecollection>,
     forgetful: Cell<bool>,
+    releases: RefCell<ReleaseTable>,
+    stored_format: Cell<u32>,
 }
 
 impl Inbox {
@@ -288,6 +294,15 @@ impl Inbox {
     /// Makes this node act as if it had lost the state that its peers remember.
     pub(super) fn set_forgetful(&self) {
         self.0.forgetful.set(true);
+    }
+
+    /// Sets the data format that all nodes have reached according to this node's directory.
+    pub(super) fn set_stored_format(&self, data_format: u32) {
+        self.0.stored_format.set(data_format);
+    }
+
+    pub(super) fn refusals(&self) -> Vec<String> {
+        self.0.releases.borrow().refusals().iter().map(ToString::to_string).collect()
     }
 
     pub(super) fn admitted(&self) -> Vec<PeerIdentity> {
@@ -341,6 +356,17 @@ impl Inbound for Inbox {
         Ok(())
     }
 
+    fn record_format(&self, peer: PeerIdentity, data_format: u32) {
+        self.0.releases.borrow_mut().record(peer.id, peer.incarnation, data_format);
+    }
+
+    /// Decides as node 1.
+    fn judge_release(&self, peer: PeerIdentity) -> ReleaseVerdict {
+        let Settings { me, ring, .. } = settings(1);
+        let stored_format = self.0.stored_format.get();
+        self.0.releases.borrow_mut().judge(peer.id, peer.incarnation, me, &ring, stored_format)
+    }
+
     fn ring(&self) -> Ring {
         Ring::new([NodeId(1), NodeId(2)], 1)
     }
@@ -366,7 +392,12 @@ pub(super) async fn answer_dial_backs<N: Net>(net: &N, credentials: &Credentials
 pub(super) fn credentials(settings: &Settings, incarnation: u64) -> Credentials {
     let secrets = settings.secrets.iter().map(|secret| secret.0.clone().into_bytes());
     let me = identity(u16::try_from(settings.me.0).unwrap(), incarnation);
-    Credentials { me, cluster_id: settings.cluster_id, secrets: RefCell::new(secrets.collect()) }
+    Credentials {
+        me,
+        cluster_id: settings.cluster_id,
+        secrets: RefCell::new(secrets.collect()),
+        version_max: VERSION_MAX,
+    }
 }
 
 pub(super) async fn reach<N: Net>(net: &N, id: u16) -> io::Result<N::Stream> {

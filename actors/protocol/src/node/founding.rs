@@ -43,14 +43,6 @@ pub struct FoundingClaim {
 }
 
 impl FoundingClaim {
-    /// Stands for a peer of a release without claims.
-    pub const OF_OLDER_VERSION: FoundingClaim = FoundingClaim {
-        founding: Founding::Unknown,
-        knows_store: false,
-        loss_notice: None,
-        relayed: [None; 6],
-    };
-
     /// Also vouches for a newcomer whose store the sender's ring map names. A newcomer enters the
     /// map through a client port, so it may vote before its first handshake gives it the id.
     ///
@@ -88,8 +80,6 @@ pub fn judge(own: FoundingClaim, theirs: FoundingClaim) -> FoundingVerdict {
 /// The result of a handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerFounding {
-    /// The peer is accepted, and cannot store an id.
-    OlderVersion,
     /// Neither side had an id.
     Pending,
     /// Both sides have the same id.
@@ -233,13 +223,11 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_node_chooses_when_every_peer_can_store_an_id() {
+    fn the_lowest_node_chooses_when_every_peer_lacks_an_id() {
         let ring = Ring::new([1, 2, 3].map(NodeId), 3);
         let mut table = FoundingTable::default();
         table.record(NodeId(2), 1, PeerFounding::Pending);
         assert!(!table.is_chosen_by(&ring, NodeId(1)), "node 3 may have an id");
-        table.record(NodeId(3), 1, PeerFounding::OlderVersion);
-        assert!(!table.is_chosen_by(&ring, NodeId(1)));
         table.record(NodeId(3), 2, PeerFounding::Pending);
         assert!(table.is_chosen_by(&ring, NodeId(1)));
         table.record(NodeId(1), 1, PeerFounding::Pending);

@@ -1,4 +1,5 @@
-//! Node state: founding, admission, incarnations, suspicion, headroom, mismatches, catalog lease.
+//! Node state: founding, admission, incarnations, releases, suspicion, headroom, mismatches,
+//! catalog lease.
 
 pub mod admission;
 pub mod catalog_lease;
@@ -6,4 +7,5 @@ pub mod founding;
 pub mod headroom;
 pub mod incarnation;
 pub mod mismatch;
+pub mod release;
 pub mod suspicion;
