@@ -22,7 +22,7 @@ mod tickets;
 mod turns;
 mod waits;
 
-pub(crate) use calls::PeerCalls;
+pub(crate) use calls::RepeatedCalls;
 pub(crate) use delegation::Delegation;
 pub(crate) use forwarding::FORWARDED_MAX;
 pub(crate) use replicas::Replicas;
@@ -91,7 +91,7 @@ pub(crate) struct Outbox {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) log_limiter: LogLimiter,
     pub(crate) peers: PeerStatuses,
-    pub(crate) forwarded: PeerCalls<Option<DeliveryProgress>>,
+    pub(crate) forwarded: RepeatedCalls<Option<DeliveryProgress>>,
     pub(crate) delegation: Delegation,
     pub(crate) waits: RefCell<Waits>,
     pub(crate) running: RunningDeliveries,

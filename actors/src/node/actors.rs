@@ -18,7 +18,7 @@ use crate::{
     coordinator::CoordinatorDeps,
     detector::{Detector, DetectorDeps},
     entity::{
-        outbox::{Delegation, Outbox, PeerCalls, Replicas},
+        outbox::{Delegation, Outbox, RepeatedCalls, Replicas},
         supervision::quarantine::QuarantineSync,
     },
     flow::{CommandLog, Recorder},
@@ -264,7 +264,7 @@ impl Node {
             metrics,
             log_limiter: Default::default(),
             peers: self.state.peers.clone(),
-            forwarded: PeerCalls::new(self.bridge.sender(), self.first_rpc(callers::OUTBOX)),
+            forwarded: RepeatedCalls::new(self.bridge.sender(), self.first_rpc(callers::OUTBOX)),
             delegation: Delegation::new(self.bridge.sender(), self.first_rpc(callers::DELEGATION)),
             waits: Default::default(),
             running: Default::default(),

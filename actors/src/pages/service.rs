@@ -7,7 +7,7 @@ use super::PageCache;
 use crate::{
     bridge::BridgeSender,
     broken::{Rule, is_broken},
-    common::context::NodeContext,
+    common::{context::NodeContext, peer_calls::AwaitedCalls},
     flow::Cause,
     messages::{FetchPages, FromNode, KeepPages},
     replica::PendingWalks,
@@ -19,16 +19,13 @@ use simpledynamo_protocol::{
     ring::{NodeId, map::Range},
 };
 use std::{
-    cell::{Cell, RefCell},
+    cell::RefCell,
     collections::{BTreeMap, BTreeSet, VecDeque},
     rc::Rc,
     sync::Arc,
     time::Duration,
 };
-use tokio::{
-    sync::mpsc,
-    time::{Instant, timeout_at},
-};
+use tokio::time::{Instant, timeout_at};
 
 /// The most pages that one request names, and the size at which its answer ends.
 const NAMES_MAX: usize = 512;
@@ -56,8 +53,7 @@ pub struct PageService(Rc<PageFetcher>);
 
 struct PageFetcher {
     deps: PageServiceDeps,
-    rpc: Cell<RpcId>,
-    waiting: RefCell<BTreeMap<RpcId, mpsc::Sender<(NodeId, Pages)>>>,
+    calls: AwaitedCalls<Pages>,
     /// When each peer last failed to answer or lacked a page. Such peers are asked last.
     failed: RefCell<BTreeMap<NodeId, Instant>>,
 }
@@ -66,8 +62,8 @@ impl PageService {
     /// `rpc` is the first RPC id.
     #[must_use]
     pub fn new(deps: PageServiceDeps, rpc: RpcId) -> PageService {
-        let (waiting, failed) = Default::default();
-        PageService(Rc::new(PageFetcher { deps, rpc: Cell::new(rpc), waiting, failed }))
+        let calls = AwaitedCalls::new(rpc);
+        PageService(Rc::new(PageFetcher { deps, calls, failed: RefCell::default() }))
     }
 }
 
@@ -75,15 +71,9 @@ impl PageFetcher {
     /// Returns as soon as a replica has sent a requested page, or all have reported one as absent.
     async fn fetch(&self, mut request: FetchPages) -> Option<FetchedPages> {
         request.names.truncate(NAMES_MAX);
-        self.rpc.update(|rpc| RpcId { n: rpc.n + 1, ..rpc });
-        let rpc = self.rpc.get();
-        let (sender, mut answers) = mpsc::channel(UNREAD_ANSWERS_MAX);
-        self.waiting.borrow_mut().insert(rpc, sender);
         let ring = self.deps.node.ring.get();
         let range = ring.locate(&request.key);
-        let fetched = self.ask_in_turn(range, rpc, &request, &mut answers).await;
-        self.waiting.borrow_mut().remove(&rpc);
-        let FetchedPages { pages, absent } = fetched?;
+        let FetchedPages { pages, absent } = self.ask_in_turn(range, &request).await?;
         // The former replicas of a range that has moved meanwhile prove no absence.
         if pages.is_empty() && self.deps.node.ring.get().locate(&request.key).since != range.since {
             return Box::pin(self.fetch(FetchPages { names: absent, ..request })).await;
@@ -94,11 +84,10 @@ impl PageFetcher {
     async fn ask_in_turn(
         &self,
         range: &Range,
-        rpc: RpcId,
         FetchPages { key, names, prefetch }: &FetchPages,
-        answers: &mut mpsc::Receiver<(NodeId, Pages)>,
     ) -> Option<FetchedPages> {
         let PageServiceDeps { node, request_timeout, deadline, bridge, .. } = &self.deps;
+        let mut call = self.calls.open(UNREAD_ANSWERS_MAX);
         let mut peers: Vec<_> = range.voters().filter(|peer| *peer != node.me).collect();
         peers.sort_by_key(|peer| self.failed.borrow().get(peer).copied());
         let mut peers = VecDeque::from(peers);
@@ -106,13 +95,17 @@ impl PageFetcher {
         let mut timeouts = 0;
         let began = Instant::now();
         while let Some(peer) = peers.front().copied() {
-            let request =
-                AskPages { rpc, key: key.clone(), names: names.clone(), prefetch: *prefetch };
+            let request = AskPages {
+                rpc: call.rpc,
+                key: key.clone(),
+                names: names.clone(),
+                prefetch: *prefetch,
+            };
             bridge.send(peer, &request.into(), Cause::NONE);
             let wait = node.peer_times.slowest().timeout(*request_timeout);
             let until = Instant::now() + wait * (1 << (timeouts / 2).min(4));
             while peers.contains(&peer)
-                && let Ok(Some((from, answer))) = timeout_at(until, answers.recv()).await
+                && let Ok(Some((from, answer))) = timeout_at(until, call.responses.recv()).await
             {
                 if !answer.pages.is_empty() {
                     node.metrics.pages.fetched.add(answer.pages.len());
@@ -211,12 +204,7 @@ impl Handler<FromNode> for PageService {
             Message::AskPages(request) => {
                 bridge.send(from, &answer(cache, request).into(), Cause::NONE);
             }
-            Message::Pages(pages) => {
-                if let Some(answers) = self.0.waiting.borrow().get(&pages.rpc) {
-                    // The fetch may have been dropped.
-                    let _ = answers.try_send((from, pages));
-                }
-            }
+            Message::Pages(pages) => self.0.calls.respond(from, pages.rpc, pages),
             Message::PinPages(PinPages { key, age }) => {
                 walks.schedule().pin(clock.mono(), key, Duration::from_millis(age));
             }

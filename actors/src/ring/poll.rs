@@ -1,7 +1,7 @@
 //! Polls: collects the reports of all nodes, and makes this node's report.
 
 use super::RingState;
-use crate::{messages::AskInventory, replica::AskReadyRanges};
+use crate::{common::peer_calls::AwaitedCalls, messages::AskInventory, replica::AskReadyRanges};
 use simpledynamo_protocol::{
     message::{AskRingReport, RingReport, RpcId},
     ring::{
@@ -9,40 +9,27 @@ use simpledynamo_protocol::{
         report::{NodeReport, RingReports},
     },
 };
-use std::{
-    cell::{Cell, RefCell},
-    collections::BTreeMap,
-    time::Duration,
-};
-use tokio::{
-    sync::mpsc,
-    time::{Instant, timeout},
-};
+use std::{cell::RefCell, collections::BTreeMap, time::Duration};
+use tokio::time::{Instant, timeout};
 
 /// A poll does not wait for a node that has been silent for this long. Live nodes report their
 /// status every second.
 pub(super) const LIVE_WITHIN: Duration = Duration::from_millis(1_500);
 
-type ReportSender = mpsc::UnboundedSender<(NodeId, NodeReport)>;
-
 pub(super) struct Polls {
-    rpc: Cell<RpcId>,
-    open: RefCell<BTreeMap<RpcId, ReportSender>>,
+    calls: AwaitedCalls<NodeReport>,
     /// When each node last answered a poll, or else was first asked.
     heard: RefCell<BTreeMap<NodeId, Instant>>,
 }
 
 impl Polls {
     pub(super) fn new(rpc: RpcId) -> Polls {
-        Polls { rpc: Cell::new(rpc), open: RefCell::default(), heard: RefCell::default() }
+        Polls { calls: AwaitedCalls::new(rpc), heard: RefCell::default() }
     }
 
     pub(super) fn receive(&self, from: NodeId, RingReport { rpc, report }: RingReport) {
         self.heard.borrow_mut().insert(from, Instant::now());
-        if let Some(poll) = self.open.borrow().get(&rpc) {
-            // `Err`: the poll has ended.
-            let _ = poll.send((from, *report));
-        }
+        self.calls.respond(from, rpc, *report);
     }
 }
 
@@ -58,15 +45,13 @@ impl RingState {
     /// Asks all nodes, and waits at most `limit` for those that seem to be alive.
     pub(super) async fn poll(&self, limit: Duration) -> RingReports {
         let (me, ring, polls) = (self.deps.settings.me, self.deps.node.ring.get(), &self.polls);
-        polls.rpc.update(|rpc| RpcId { n: rpc.n + 1, ..rpc });
-        let (rpc, (sender, mut received)) = (polls.rpc.get(), mpsc::unbounded_channel());
-        polls.open.borrow_mut().retain(|_, poll| !poll.is_closed());
-        polls.open.borrow_mut().insert(rpc, sender);
+        let mut call = polls.calls.open(ring.nodes().len());
         let peers = || ring.nodes().filter(|node| *node != me);
-        peers().for_each(|peer| self.send(peer, AskRingReport { rpc }));
+        peers().for_each(|peer| self.send(peer, AskRingReport { rpc: call.rpc }));
         let awaited: Vec<_> = peers().filter(|peer| self.silence(*peer) < LIVE_WITHIN).collect();
         let mut answers = BTreeMap::new();
         let collect = async {
+            let received = &mut call.responses;
             answers.extend(self.own_report().await.map(|report| (me, report)));
             while !received.is_empty() || awaited.iter().any(|peer| !answers.contains_key(peer)) {
                 answers.extend(received.recv().await);

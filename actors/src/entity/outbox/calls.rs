@@ -3,26 +3,22 @@
 use super::Replicas;
 use crate::{
     bridge::{BridgeSender, Sent},
+    common::peer_calls::AwaitedCalls,
     flow::Cause,
 };
 use simpledynamo_protocol::{
     message::{Message, RpcId},
     ring::NodeId,
 };
-use std::{
-    cell::{Cell, RefCell},
-    collections::BTreeMap,
-};
-use tokio::{sync::oneshot, time::sleep};
+use tokio::time::sleep;
 
 /// How often a request goes to one node. The waits double, and outlast a wait for admission.
 const REQUESTS_MAX: u32 = 6;
 
 /// The calls whose responses have the type `R`.
-pub(crate) struct PeerCalls<R> {
+pub(crate) struct RepeatedCalls<R> {
     pub(super) bridge: BridgeSender,
-    last: Cell<RpcId>,
-    pending: RefCell<BTreeMap<RpcId, oneshot::Sender<R>>>,
+    calls: AwaitedCalls<R>,
 }
 
 pub(super) struct CallEnd<R> {
@@ -31,9 +27,9 @@ pub(super) struct CallEnd<R> {
     pub(super) has_timed_out: bool,
 }
 
-impl<R> PeerCalls<R> {
-    pub(crate) fn new(bridge: BridgeSender, first: RpcId) -> PeerCalls<R> {
-        PeerCalls { bridge, last: Cell::new(first), pending: RefCell::default() }
+impl<R> RepeatedCalls<R> {
+    pub(crate) fn new(bridge: BridgeSender, first: RpcId) -> RepeatedCalls<R> {
+        RepeatedCalls { bridge, calls: AwaitedCalls::new(first) }
     }
 
     /// `request` gets the call's id, and whether an earlier request has timed out.
@@ -43,20 +39,22 @@ impl<R> PeerCalls<R> {
         node: NodeId,
         request: impl Fn(RpcId, bool) -> Message,
     ) -> CallEnd<R> {
-        self.last.update(|last| RpcId { n: last.n + 1, ..last });
-        let rpc = self.last.get();
-        let (reply, mut response) = oneshot::channel();
-        self.pending.borrow_mut().insert(rpc, reply);
+        // A repeated request may get several responses, of which the first counts.
+        let mut call = self.calls.open(1);
         let mut has_timed_out = false;
         for round in 0..REQUESTS_MAX {
-            if self.bridge.send(node, &request(rpc, has_timed_out), Cause::NONE) != Sent::Queued {
+            if self.bridge.send(node, &request(call.rpc, has_timed_out), Cause::NONE)
+                != Sent::Queued
+            {
                 replicas.check(node);
                 break;
             }
             let is_suspected = tokio::select! {
                 // A random choice would make a simulation irreproducible.
                 biased;
-                it = &mut response => return CallEnd { response: it.ok(), has_timed_out },
+                Some((_, response)) = call.responses.recv() => {
+                    return CallEnd { response: Some(response), has_timed_out };
+                }
                 () = replicas.suspected.wait_for(|nodes| nodes.contains(&node)) => true,
                 () = sleep(replicas.stagger() * (1 << round)) => false,
             };
@@ -66,13 +64,10 @@ impl<R> PeerCalls<R> {
             }
             replicas.check(node);
         }
-        self.pending.borrow_mut().remove(&rpc);
         CallEnd { response: None, has_timed_out }
     }
 
-    /// A repeated request may get several responses, of which the first counts.
-    pub(super) fn respond(&self, rpc: RpcId, response: R) {
-        let reply = self.pending.borrow_mut().remove(&rpc);
-        let _ = reply.map(|reply| reply.send(response));
+    pub(super) fn respond(&self, from: NodeId, rpc: RpcId, response: R) {
+        self.calls.respond(from, rpc, response);
     }
 }

@@ -5,7 +5,7 @@
 
 use super::{
     Outbox, Turn,
-    calls::{CallEnd, PeerCalls},
+    calls::{CallEnd, RepeatedCalls},
     tickets::{RUNNING_MAX, Redemption, Tickets},
 };
 use crate::{
@@ -49,7 +49,7 @@ const UNANSWERED: CommandError = CommandError::unknown(
 );
 
 pub(crate) struct Delegation {
-    pub(super) calls: PeerCalls<DelegationResult>,
+    pub(super) calls: RepeatedCalls<DelegationResult>,
     tickets: RefCell<Tickets>,
     started: Instant,
     /// When each node last ran a command that this node had declined.
@@ -63,7 +63,7 @@ pub(crate) struct Delegation {
 impl Delegation {
     pub(crate) fn new(bridge: BridgeSender, first: RpcId) -> Delegation {
         Delegation {
-            calls: PeerCalls::new(bridge, first),
+            calls: RepeatedCalls::new(bridge, first),
             tickets: RefCell::new(Tickets::new(first.incarnation)),
             started: Instant::now(),
             last_run: RefCell::default(),

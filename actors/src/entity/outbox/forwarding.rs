@@ -95,8 +95,8 @@ impl Outbox {
         let capacity = Arc::new(Semaphore::new(FORWARDED_MAX));
         while let Some(FromNode { from, message, cause, .. }) = inbox.recv().await {
             match message {
-                Message::Delivered(it) => self.forwarded.respond(it.rpc, it.progress),
-                Message::Delegated(it) => self.delegation.calls.respond(it.rpc, it.result),
+                Message::Delivered(it) => self.forwarded.respond(from, it.rpc, it.progress),
+                Message::Delegated(it) => self.delegation.calls.respond(from, it.rpc, it.result),
                 Message::Delegate(request) => self.serve_delegation(from, request, cause),
                 Message::Deliver(request)
                     if let Ok(permit) = capacity.clone().try_acquire_owned() =>

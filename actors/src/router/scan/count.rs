@@ -45,7 +45,7 @@ impl Scan {
         scan: Addr<Scan>,
     ) -> impl Future<Output = Result<KeyCounts, Reason>> + use<> {
         self.refresh_ring();
-        let (needed, before) = (self.config.read_quorum, self.rpc);
+        let (needed, before) = (self.config.read_quorum, self.queries.last());
         let delays = self.resend_delays();
         let queries: Vec<_> = (self.ring.ranges())
             .filter(|range| ranges.as_ref().is_none_or(|ranges| ranges.contains(range)))

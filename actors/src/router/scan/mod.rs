@@ -17,7 +17,7 @@ mod page;
 
 use crate::{
     bridge::BridgeSender,
-    common::context::NodeContext,
+    common::{context::NodeContext, peer_calls::PeerCalls},
     execution::Executor,
     flow::Cause,
     messages::{Completed, Entry, Execute, FromNode, Routers, Verdict},
@@ -100,8 +100,7 @@ pub struct Scan {
     deps: ScanDeps,
     config: Config,
     ring: Ring,
-    rpc: RpcId,
-    queries: BTreeMap<RpcId, PendingQuery>,
+    queries: PeerCalls<PendingQuery>,
     /// The queries that await a quick resend, each with the replica that refused it.
     refused: Vec<(RpcId, NodeId)>,
     /// The estimate from the last page of any scan.
@@ -116,8 +115,7 @@ impl Scan {
             ring: deps.node.ring.get(),
             deps,
             config,
-            rpc,
-            queries: BTreeMap::new(),
+            queries: PeerCalls::new(rpc),
             refused: Vec::new(),
             spacing: Rc::new(Cell::new(RowSpacing::EMPTY_RING)),
         }
@@ -127,12 +125,10 @@ impl Scan {
     fn refresh_ring(&mut self) {
         let Some(new) = self.deps.node.ring.newer_than(&self.ring) else { return };
         let old = std::mem::replace(&mut self.ring, new);
-        let is_unchanged = |(_, query): &(RpcId, PendingQuery)| {
-            self.ring.range(query.range).since == old.range(query.range).since
+        let has_moved = |_: &RpcId, query: &mut PendingQuery| {
+            self.ring.range(query.range).since != old.range(query.range).since
         };
-        let (kept, moved) = std::mem::take(&mut self.queries).into_iter().partition(is_unchanged);
-        self.queries = kept;
-        for query in BTreeMap::into_values(moved) {
+        for (_, query) in self.queries.pending.extract_if(.., has_moved) {
             let _ = query.back.send(Err(Reason::NotReplica));
         }
     }
@@ -146,12 +142,10 @@ impl Scan {
         delays: ResendDelays,
         message: impl Fn(RpcId) -> message::Message,
     ) -> oneshot::Receiver<Result<Vec<message::Message>, Reason>> {
-        self.rpc.n += 1;
-        let rpc = self.rpc;
         let (back, answers) = oneshot::channel();
-        let (now, message) = (self.deps.node.clock.mono(), message(rpc));
+        let now = self.deps.node.clock.mono();
         let (ends, again) = (now + self.config.deadline, now + delays.first);
-        let query = PendingQuery {
+        self.queries.open(|rpc| PendingQuery {
             needed,
             quick_resends: 0,
             ends,
@@ -159,11 +153,10 @@ impl Scan {
             resend_every: delays.later,
             is_resent: false,
             range,
-            message,
+            message: message(rpc),
             answers: BTreeMap::new(),
             back,
-        };
-        self.queries.insert(rpc, query);
+        });
         answers
     }
 
@@ -204,7 +197,7 @@ impl Scan {
         part: PagePart,
         needed: usize,
     ) -> impl Future<Output = Result<Vec<Listed>, Reason>> + use<> {
-        let before = self.rpc;
+        let before = self.queries.last();
         let listings = self.open_listing(part, needed, self.resend_delays());
         self.send_opened_after(before);
         listings
@@ -216,7 +209,7 @@ impl Scan {
         parts: &[PagePart],
         needed: usize,
     ) -> Vec<impl Future<Output = Result<Vec<Listed>, Reason>> + use<>> {
-        let before = self.rpc;
+        let before = self.queries.last();
         let delays = self.resend_delays();
         let listings = parts.iter().map(|part| self.open_listing(*part, needed, delays)).collect();
         self.send_opened_after(before);
@@ -224,7 +217,9 @@ impl Scan {
     }
 
     fn send_opened_after(&self, rpc: RpcId) {
-        self.send_all(self.queries.range((Excluded(rpc), Unbounded)).map(|(_, query)| query));
+        self.send_all(
+            self.queries.pending.range((Excluded(rpc), Unbounded)).map(|(_, query)| query),
+        );
     }
 
     /// Sends the query to the replicas that have not answered.
@@ -288,7 +283,7 @@ impl Scan {
     fn resend_refused(&mut self) {
         self.refresh_ring();
         for (rpc, to) in std::mem::take(&mut self.refused) {
-            if let Some(query) = self.queries.get(&rpc) {
+            if let Some(query) = self.queries.pending.get(&rpc) {
                 self.send_to(to, query.message.clone(), self.ring.range(query.range).since);
             }
         }
@@ -298,10 +293,10 @@ impl Scan {
     fn tick(&mut self) {
         self.refresh_ring();
         let now = self.deps.node.clock.mono();
-        self.queries.retain(|_, query| query.ends > now && !query.back.is_closed());
-        self.queries.values_mut().for_each(|query| query.is_resent |= query.again <= now);
-        self.send_all(self.queries.values().filter(|query| query.again <= now));
-        for query in self.queries.values_mut().filter(|query| query.again <= now) {
+        self.queries.pending.retain(|_, query| query.ends > now && !query.back.is_closed());
+        self.queries.pending.values_mut().for_each(|query| query.is_resent |= query.again <= now);
+        self.send_all(self.queries.pending.values().filter(|query| query.again <= now));
+        for query in self.queries.pending.values_mut().filter(|query| query.again <= now) {
             query.again = now + query.resend_every;
         }
     }
@@ -339,7 +334,7 @@ impl Scan {
             other => return log::debug!("from {from}: not for a scan: {other}"),
         };
         self.refresh_ring();
-        let Some(query) = self.queries.get_mut(&rpc) else { return };
+        let Some(query) = self.queries.pending.get_mut(&rpc) else { return };
         if !votes {
             if self.ring.epoch() > 0 && query.quick_resends < QUICK_RESENDS.0 {
                 query.quick_resends += 1;
@@ -358,7 +353,7 @@ impl Scan {
         if !self.config.has_chains && !quorum.is_met_by(query.answers.keys().copied()) {
             return;
         }
-        if let Some(query) = self.queries.remove(&rpc) {
+        if let Some(query) = self.queries.pending.remove(&rpc) {
             let _ = query.back.send(Ok(query.answers.into_values().collect()));
         }
     }
