@@ -171,7 +171,7 @@ impl RequestServer {
     }
 
     async fn scan(&self, prefix: &str, from: u64) -> Outcome<KeysAndCursor> {
-        let page = self.node.scan.send(ScanPage { from, rows: SCAN_ROWS }).await;
+        let page = self.node.scan.send(ScanPage::new(from, SCAN_ROWS)).await;
         let page = page.map_err(|_| errors::STOPPING)?;
         let mut page = page.map_err(|reason| errors::not_applied(None, reason))?;
         page.keys.retain(|key| key.starts_with(prefix.as_bytes()));

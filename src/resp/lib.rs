@@ -117,7 +117,7 @@ pub async fn serve(
 /// Starts the tasks that commands depend on. They run until the result is dropped.
 async fn start_services(shared: &Rc<Shared>) -> JoinSet<()> {
     shared.transactions.set_front_end(commands::nested::RespFrontEnd(Rc::downgrade(shared)));
-    let expired = shared.node.expired.subscribe();
+    let expired = shared.node.expirations.sender.subscribe();
     renewal::load_local(shared).await;
     let mut tasks = JoinSet::new();
     spawn(&mut tasks, shared, renewal::run);

@@ -184,7 +184,7 @@ async fn local(node: NodeHandle) -> Option<Pairs> {
 async fn all(node: NodeHandle) -> Option<Pairs> {
     let (mut pairs, mut from) = (Pairs::new(), Some(0));
     while let Some(at) = from {
-        let page = node.scan.send(ScanPage { from: at, rows: ROWS }).await.ok()?.ok()?;
+        let page = node.scan.send(ScanPage::new(at, ROWS)).await.ok()?.ok()?;
         for key in page.keys {
             match execute(&node, key.clone(), Command::Get).await?.verdict {
                 Verdict::Reply(Reply::Bulk(value)) => {

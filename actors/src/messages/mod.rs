@@ -45,7 +45,6 @@ use crate::{
     storage::space::DiskStatus,
 };
 use actix::{Message, Recipient};
-use simpledynamo_data::value::field_expiry::Expiration;
 use simpledynamo_data::value::key_groups::KeyGroups;
 use simpledynamo_protocol::{
     backup::{SnapshotReply, SnapshotRequest},
@@ -57,7 +56,7 @@ use simpledynamo_protocol::{
     register::counts::KeyCounts,
     ring::{NodeId, RangeId, availability::Unserved},
 };
-use std::{sync::Arc, time::Duration};
+use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 use tokio::sync::{broadcast, oneshot};
 
 /// Front end → router: executes a single-key command. At a busy node it first waits for admission.
@@ -171,17 +170,17 @@ pub struct ScanPage {
     pub from: u64,
     /// The approximate page size. Keys with the same prefix are never split across pages.
     pub rows: u32,
+    /// The part of the ring to list, as sorted, disjoint intervals of prefixes. Each is a segment of
+    /// a ring map, or a run of segments.
+    pub scope: Vec<RangeInclusive<u64>>,
 }
 
-/// Front end → scan: like [`ScanPage`], for a part of the ring.
-#[doc(hidden)]
-#[derive(Message, Clone, Debug)]
-#[rtype(result = "Result<Page, Reason>")]
-pub struct ScanPageWithin {
-    pub page: ScanPage,
-    /// Sorted, disjoint intervals of prefixes. Each is a segment of a ring map, or
-    /// a run of segments.
-    pub scope: Vec<std::ops::RangeInclusive<u64>>,
+impl ScanPage {
+    /// Requests a page of the whole ring.
+    #[must_use]
+    pub fn new(from: u64, rows: u32) -> ScanPage {
+        ScanPage { from, rows, scope: vec![RangeInclusive::new(0, u64::MAX)] }
+    }
 }
 
 /// The result of a [`ScanPage`].
@@ -222,13 +221,9 @@ pub struct ExportPage {
 pub struct CountKeys {
     /// The ranges to count, or `None` for all.
     pub ranges: Option<Vec<RangeId>>,
+    /// Whether to list the keys of ranges whose replicas disagree, instead of estimating them.
+    pub verify: bool,
 }
-
-/// Front end → scan: like [`CountKeys`], but lists the keys of ranges whose replicas disagree.
-#[doc(hidden)]
-#[derive(Message, Clone, Debug)]
-#[rtype(result = "Result<KeyCounts, Reason>")]
-pub struct CountKeysVerified(pub CountKeys);
 
 /// Front end → replica: reads this node's record of a key, without a quorum.
 #[derive(Message, Clone, Debug)]
@@ -469,14 +464,10 @@ pub struct NodeHandle {
     pub transactions: TransactionDeps,
     /// Lists the cluster's keys.
     pub scan: Recipient<ScanPage>,
-    #[doc(hidden)]
-    pub scan_within: Recipient<ScanPageWithin>,
     /// Exports keys with their values.
     pub chosen: Recipient<ExportKeys>,
     /// Counts the cluster's keys.
     pub count: Recipient<CountKeys>,
-    #[doc(hidden)]
-    pub count_verified: Recipient<CountKeysVerified>,
     /// Serves backups.
     pub snapshots: Recipient<AskSnapshot>,
     /// Reads a local record.
@@ -512,8 +503,6 @@ pub struct NodeHandle {
     pub notifications: broadcast::Sender<News>,
     /// Keys whose value or hash fields this node has deleted because they expired. One node of the
     /// cluster reports each expiration, and only while it has a subscriber.
-    pub expired: broadcast::Sender<(Key, Expiration)>,
-    /// The source of `expired`.
     #[doc(hidden)]
     pub expirations: crate::common::expiration_feed::ExpirationFeed,
     /// The peers' last status reports.

@@ -158,7 +158,7 @@ fn every_client_gets_its_turn_beside_pipelines() -> Result<(), Failure> {
 type Feeds = Vec<Receiver<(Key, Expiration)>>;
 
 fn subscribe(t: &mut Sim, nodes: Vec<NodeId>) -> Result<Feeds, Failure> {
-    let feed = |node| t.inside(node, |it| async move { Some(it.expired.subscribe()) });
+    let feed = |node| t.inside(node, |it| async move { Some(it.expirations.sender.subscribe()) });
     nodes.into_iter().map(feed).collect()
 }
 

@@ -2,7 +2,7 @@
 
 use simpledynamo_actors::{
     harness::{Config, Failure, RingChange, Sim, ms, seed_or},
-    messages::{ScanPage, ScanPageWithin},
+    messages::ScanPage,
     settings::Replication,
 };
 use simpledynamo_protocol::{message::AskLists, record::Key, ring::NodeId};
@@ -51,7 +51,7 @@ fn scan(t: &mut Sim, rows: u32) -> Result<(Vec<Key>, Duration), Failure> {
         let mut keys = Vec::new();
         let mut next = Some(0);
         while let Some(from) = next {
-            let page = node.scan.send(ScanPage { from, rows }).await.unwrap().unwrap();
+            let page = node.scan.send(ScanPage::new(from, rows)).await.unwrap().unwrap();
             keys.extend(page.keys);
             next = page.next;
         }
@@ -145,8 +145,8 @@ fn a_page_asks_only_the_ranges_of_its_scope() -> Result<(), Failure> {
     keys.retain(|key| has_quorum(ring.range_of_key(key)));
     t.crash(5558);
     t.crash(5560);
-    let request = ScanPageWithin { page: ScanPage { from: 0, rows: 1_000 }, scope };
-    let page = t.inside(NODE, |node| async move { node.scan_within.send(request).await.ok() })?;
+    let request = ScanPage { from: 0, rows: 1_000, scope };
+    let page = t.inside(NODE, |node| async move { node.scan.send(request).await.ok() })?;
     assert_eq!(page.map(|page| (page.keys, page.next)), Ok((keys, None)));
     Ok(())
 }

@@ -8,7 +8,7 @@ use simpledynamo_actors::{
         ms, seed_or,
         swarm::{Case, Figures},
     },
-    messages::{CountKeys, CountKeysVerified},
+    messages::CountKeys,
     settings::Replication,
 };
 use simpledynamo_protocol::{
@@ -347,8 +347,8 @@ fn a_verified_count_omits_the_deleted_keys_of_a_lagging_replica() -> Result<(), 
     t.until_serving()?;
     t.advance(ms(100))?;
     let (estimate, verified) = t.inside(NodeId(5556), |node| async move {
-        let estimate = node.count.send(CountKeys { ranges: None });
-        let verified = node.count_verified.send(CountKeysVerified(CountKeys { ranges: None }));
+        let estimate = node.count.send(CountKeys { ranges: None, verify: false });
+        let verified = node.count.send(CountKeys { ranges: None, verify: true });
         Some((estimate.await.ok()?.ok()?, verified.await.ok()?.ok()?))
     })?;
     assert!(estimate[0].live > 7, "no replica lags");
@@ -368,11 +368,9 @@ fn scans_and_counts_are_exact_during_a_split_and_a_move() -> Result<(), Failure>
     t.join(5564)?;
     t.change_ring(RingChange::Add { nodes: vec![NodeId(5564)], is_forced: false })?;
     for (during_change, node) in t.ids().into_iter().cycle().enumerate() {
-        let count =
-            t.inside(
-                node,
-                |it| async move { it.count.send(CountKeys { ranges: None }).await.ok() },
-            )?;
+        let count = t.inside(node, |it| async move {
+            it.count.send(CountKeys { ranges: None, verify: false }).await.ok()
+        })?;
         assert_eq!(count.map(|counts| counts[0].live), Ok(100), "at epoch {}", t.ring().epoch());
         assert_eq!(t.all(node)?.len(), 100, "at epoch {}", t.ring().epoch());
         if t.ring().map().is_at_rest() {

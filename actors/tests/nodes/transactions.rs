@@ -72,7 +72,7 @@ fn scan(t: &mut Sim, node: NodeId) -> Result<Vec<String>, Failure> {
     t.inside(node, |node| async move {
         let (mut keys, mut from) = (Vec::new(), Some(0));
         while let Some(at) = from {
-            let page = node.scan.send(ScanPage { from: at, rows: 100 }).await.unwrap().unwrap();
+            let page = node.scan.send(ScanPage::new(at, 100)).await.unwrap().unwrap();
             keys.extend(page.keys.iter().map(ToString::to_string));
             from = page.next;
         }

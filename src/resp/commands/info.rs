@@ -70,7 +70,7 @@ fn info(call: &mut Call<'_>) -> Result<Action, Failure> {
             let ranges = endpoints
                 .is_cluster_port()
                 .then(|| shared.topology.led_ranges(&shared.ring(), None));
-            let count = shared.node.count.send(CountKeys { ranges });
+            let count = shared.node.count.send(CountKeys { ranges, verify: false });
             if let Ok(Ok(Ok(count))) = timeout(COUNT_TIMEOUT, count).await {
                 keys.set(count);
             }

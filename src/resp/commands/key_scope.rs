@@ -5,9 +5,7 @@
 
 use super::{Call, Failure, keyspace};
 use crate::state::Shared;
-use simpledynamo_actors::messages::{
-    CountKeys, CountKeysVerified, Page, ScanPage, ScanPageWithin, errors,
-};
+use simpledynamo_actors::messages::{CountKeys, Page, ScanPage, errors};
 use simpledynamo_protocol::{
     register::counts::KeyCounts,
     ring::{NodeId, RangeId, Ring},
@@ -59,7 +57,7 @@ impl KeyScope {
         let Some(ranges) = &self.ranges else { return keyspace::page(node, from, rows).await };
         let segments = self.ring.segments().into_iter().filter(|(.., it)| ranges.contains(it));
         let scope = segments.map(|(first, last, _)| first..=last).collect();
-        match node.scan_within.send(ScanPageWithin { page: ScanPage { from, rows }, scope }).await {
+        match node.scan.send(ScanPage { from, rows, scope }).await {
             Ok(page) => page.map_err(|reason| errors::not_applied(None, reason)),
             Err(_) => Err(errors::STOPPING),
         }
@@ -71,8 +69,8 @@ impl KeyScope {
     }
 
     pub(super) async fn count(self) -> Result<KeyCounts, Failure> {
-        let request = CountKeysVerified(CountKeys { ranges: self.ranges });
-        match self.shared.node.count_verified.send(request).await {
+        let request = CountKeys { ranges: self.ranges, verify: true };
+        match self.shared.node.count.send(request).await {
             Ok(counts) => counts.map_err(|reason| errors::not_applied(None, reason)),
             Err(_) => Err(errors::STOPPING),
         }

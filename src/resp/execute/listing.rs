@@ -1,9 +1,7 @@
 //! Listings of the cluster's keys.
 
 use bytes::Bytes;
-use simpledynamo_actors::messages::{
-    CountKeys, CountKeysVerified, NodeHandle, Page, ScanPage, errors,
-};
+use simpledynamo_actors::messages::{CountKeys, NodeHandle, Page, ScanPage, errors};
 use simpledynamo_data::{
     common::{args::Failure, glob},
     dispatch::script::ListingRequest,
@@ -20,7 +18,7 @@ const PAGE_ROWS: u32 = 1_000;
 
 /// Lists up to `rows` keys of the cluster, starting at the ring position `from`.
 pub(crate) async fn page(node: &NodeHandle, from: u64, rows: u32) -> Result<Page, Failure> {
-    match node.scan.send(ScanPage { from, rows }).await {
+    match node.scan.send(ScanPage::new(from, rows)).await {
         Ok(Ok(page)) => Ok(page),
         Ok(Err(reason)) => Err(errors::not_applied(None, reason)),
         Err(_) => Err(errors::STOPPING),
@@ -40,7 +38,7 @@ pub(super) async fn for_script(
 ) -> Outcome<Vec<Bytes>> {
     let not_applied = |reason| errors::not_applied(None, reason);
     let Some(pattern) = &request.pattern else {
-        let counts = node.count_verified.send(CountKeysVerified(CountKeys { ranges: None })).await;
+        let counts = node.count.send(CountKeys { ranges: None, verify: true }).await;
         let counts = counts.map_err(|_| errors::STOPPING)?.map_err(not_applied)?;
         let count = counts.get(request.database.number()).map_or(0, |count| count.live);
         return Ok(vec![count.to_string().into()]);

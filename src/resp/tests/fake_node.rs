@@ -8,11 +8,11 @@ use simpledynamo_actors::{
     flow::Reader,
     messages::{
         AcquireLease, AddJobWorker, AskRingProgress, AskSnapshot, AskStatus, AskTable, AskTraffic,
-        Broadcast, ChangeRing, ClientLinks, Completed, CountKeys, CountKeysVerified, Entry,
-        Execute, ExportKeys, ExportPage, Liveness, LocalGet, LocalPage, LocalRows, Member,
-        MessageBatch, MessageBatcher, NodeHandle, Page, Phase, ProbePeers, RequestStats, RingError,
-        RingLinks, RingPlan, RouteNotification, ScanPage, ScanPageWithin, SendToPeers, Status,
-        Submission, Table, Traffic, TransactionDeps, Verdict,
+        Broadcast, ChangeRing, ClientLinks, Completed, CountKeys, Entry, Execute, ExportKeys,
+        ExportPage, Liveness, LocalGet, LocalPage, LocalRows, Member, MessageBatch, MessageBatcher,
+        NodeHandle, Page, Phase, ProbePeers, RequestStats, RingError, RingLinks, RingPlan,
+        RouteNotification, ScanPage, SendToPeers, Status, Submission, Table, Traffic,
+        TransactionDeps, Verdict,
     },
 };
 use simpledynamo_config::catalog::{decode, encode};
@@ -129,12 +129,14 @@ pub(super) struct FakeNode {
 
 impl FakeNode {
     pub(super) fn start(ring: Ring) -> (NodeHandle, Rc<RefCell<FakeState>>) {
-        let (expired, _) = broadcast::channel(128);
+        let mut expirations =
+            simpledynamo_actors::common::expiration_feed::ExpirationFeed::default();
+        expirations.sender = broadcast::channel(128).0;
         let (inbound, _) = broadcast::channel(1_024);
         let state = FakeState {
             inbound: Some(inbound.clone()),
             phase: Phase::Serving,
-            expired: Some(expired.clone()),
+            expired: Some(expirations.sender.clone()),
             ..FakeState::default()
         };
         let state = Rc::new(RefCell::new(state));
@@ -168,8 +170,6 @@ impl FakeNode {
             scan: address.clone().recipient(),
             chosen: address.clone().recipient(),
             count: address.clone().recipient(),
-            scan_within: address.clone().recipient(),
-            count_verified: address.clone().recipient(),
             snapshots: address.clone().recipient(),
             local_get: address.clone().recipient(),
             local_page: address.clone().recipient(),
@@ -199,8 +199,7 @@ impl FakeNode {
             tombstone_grace: std::time::Duration::from_secs(3_600),
             durability: simpledynamo_actors::settings::Durability::Sync,
             notifications,
-            expired,
-            expirations: Default::default(),
+            expirations,
             peers,
             metrics: Arc::default(),
             flow: Reader::default(),
@@ -288,22 +287,11 @@ impl Handler<ProbePeers> for FakeNode {
 
 impl Handler<ScanPage> for FakeNode {
     type Result = Result<Page, Reason>;
-    fn handle(&mut self, ScanPage { from, rows }: ScanPage, _: &mut Self::Context) -> Self::Result {
+    fn handle(&mut self, request: ScanPage, _: &mut Self::Context) -> Self::Result {
+        let ScanPage { from, rows, scope } = request;
         let state = self.state.borrow();
-        let mut found = state.live(from);
+        let mut found = state.live(from).filter(|(at, _)| scope.iter().any(|it| it.contains(at)));
         let keys = found.by_ref().take(rows as usize).map(|(_, key)| key).collect();
-        Ok(Page { keys, next: found.next().map(|(at, _)| at) })
-    }
-}
-
-impl Handler<ScanPageWithin> for FakeNode {
-    type Result = Result<Page, Reason>;
-    fn handle(&mut self, request: ScanPageWithin, _: &mut Self::Context) -> Self::Result {
-        let ScanPageWithin { page, scope } = request;
-        let state = self.state.borrow();
-        let mut found =
-            state.live(page.from).filter(|(at, _)| scope.iter().any(|it| it.contains(at)));
-        let keys = found.by_ref().take(page.rows as usize).map(|(_, key)| key).collect();
         Ok(Page { keys, next: found.next().map(|(at, _)| at) })
     }
 }
@@ -350,13 +338,6 @@ impl Handler<ExportKeys> for FakeNode {
             }
         }
         Ok(ExportPage { chosen, needs_quorum_read, next: found.next().map(|(at, _)| at) })
-    }
-}
-
-impl Handler<CountKeysVerified> for FakeNode {
-    type Result = <Self as Handler<CountKeys>>::Result;
-    fn handle(&mut self, request: CountKeysVerified, ctx: &mut Self::Context) -> Self::Result {
-        self.handle(request.0, ctx)
     }
 }
 

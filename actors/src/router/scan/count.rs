@@ -4,7 +4,7 @@
 //! which. Without a listing, the larger count stands.
 
 use super::{Scan, repeated_after_move};
-use crate::messages::{CountKeys, CountKeysVerified, Page, ScanPage, ScanPageWithin};
+use crate::messages::{CountKeys, Page, ScanPage};
 use actix::{Addr, AsyncContext, Context, Handler, ResponseFuture};
 use simpledynamo_data::value::database::Database;
 use simpledynamo_protocol::{
@@ -23,16 +23,7 @@ impl Handler<CountKeys> for Scan {
     type Result = ResponseFuture<Result<KeyCounts, Reason>>;
 
     fn handle(&mut self, request: CountKeys, ctx: &mut Context<Self>) -> Self::Result {
-        let counts = self.count(&request, 0, ctx.address());
-        repeated_after_move(ctx, request, counts)
-    }
-}
-
-impl Handler<CountKeysVerified> for Scan {
-    type Result = ResponseFuture<Result<KeyCounts, Reason>>;
-
-    fn handle(&mut self, request: CountKeysVerified, ctx: &mut Context<Self>) -> Self::Result {
-        let counts = self.count(&request.0, LISTED_KEYS_MAX, ctx.address());
+        let counts = self.count(&request, ctx.address());
         repeated_after_move(ctx, request, counts)
     }
 }
@@ -40,8 +31,7 @@ impl Handler<CountKeysVerified> for Scan {
 impl Scan {
     fn count(
         &mut self,
-        CountKeys { ranges }: &CountKeys,
-        keys_left: u64,
+        CountKeys { ranges, verify }: &CountKeys,
         scan: Addr<Scan>,
     ) -> impl Future<Output = Result<KeyCounts, Reason>> + use<> {
         self.refresh_ring();
@@ -58,6 +48,7 @@ impl Scan {
             .collect();
         self.send_opened_after(before);
         let ends = Instant::now() + self.config.deadline;
+        let keys_left = if *verify { LISTED_KEYS_MAX } else { 0 };
         let mut recount = Recount { scan, ring: self.ring.clone(), keys_left, ends };
         async move {
             let mut all = KeyCounts::default();
@@ -96,10 +87,8 @@ impl Recount {
                 if Instant::now() >= self.ends {
                     return None;
                 }
-                let page = ScanPage { from, rows: PAGE_ROWS };
-                let page = self
-                    .scan
-                    .send(ScanPageWithin { page, scope: vec![RangeInclusive::new(first, last)] });
+                let scope = vec![RangeInclusive::new(first, last)];
+                let page = self.scan.send(ScanPage { from, rows: PAGE_ROWS, scope });
                 let Ok(Ok(Ok(Page { keys, next }))) = timeout_at(self.ends, page).await else {
                     return None;
                 };

@@ -5,7 +5,7 @@
 //! has no gap.
 
 use super::{MergedListing, Scan, members, repeated_after_move};
-use crate::messages::{Page, ScanPage, ScanPageWithin};
+use crate::messages::{Page, ScanPage};
 use actix::{AsyncContext, Context, Handler, ResponseFuture};
 use simpledynamo_protocol::{
     message::{Listed, Reason},
@@ -13,22 +13,13 @@ use simpledynamo_protocol::{
     register::scan_plan::{PagePart, PagePlan, RowSpacing},
     time::WallMillis,
 };
-use std::ops::RangeInclusive;
 
 impl Handler<ScanPage> for Scan {
     type Result = ResponseFuture<Result<Page, Reason>>;
 
-    fn handle(&mut self, page: ScanPage, ctx: &mut Context<Self>) -> Self::Result {
-        self.handle(ScanPageWithin { page, scope: vec![RangeInclusive::new(0, u64::MAX)] }, ctx)
-    }
-}
-
-impl Handler<ScanPageWithin> for Scan {
-    type Result = ResponseFuture<Result<Page, Reason>>;
-
-    fn handle(&mut self, request: ScanPageWithin, ctx: &mut Context<Self>) -> Self::Result {
+    fn handle(&mut self, request: ScanPage, ctx: &mut Context<Self>) -> Self::Result {
         self.refresh_ring();
-        let ScanPage { from, rows } = request.page;
+        let ScanPage { from, rows, .. } = request;
         let mut plan = self.spacing.get().plan(&self.ring, &request.scope, from, rows);
         let Some(first_part) = plan.parts.first_mut() else {
             return Box::pin(async { Ok(Page::default()) });
@@ -46,7 +37,7 @@ impl Handler<ScanPageWithin> for Scan {
             let joined = JoinedListings::of(&plan, listings, rows, wall).await?;
             if first < from && joined.next.is_some_and(|next| next <= from) {
                 let rows = rows.max(1).checked_mul(16).ok_or(Reason::Overloaded)?;
-                let larger = ScanPageWithin { page: ScanPage { from, rows }, ..request };
+                let larger = ScanPage { from, rows, ..request };
                 return scan.send(larger).await.map_err(|_| Reason::NoQuorum)?;
             }
             let page = Page { keys: joined.keys, next: joined.next };
