@@ -5,8 +5,7 @@ use nix::sys::signal::Signal;
 use simpledynamo_data::common::splitmix;
 use std::{
     fs,
-    io::{self, BufRead, BufReader, Read, Write},
-    net::TcpListener,
+    io::{self, Read},
     process::{Child, Output, Stdio},
     sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     thread,
@@ -220,36 +219,12 @@ fn after_the_loss_of_its_snapshots_a_file_starts_again_and_a_pipe_fails() {
     check(&target, &fs::read(nodes.path("all.rdb")).unwrap(), "after a restart");
 }
 
-/// Plays a node of version 0.2.0 on one connection, until it is asked for data.
-fn play_old_node(stream: &std::net::TcpStream) -> io::Result<()> {
-    for line in BufReader::new(stream).split(b'\n') {
-        match &line?[..] {
-            b"PING\r" => { stream }.write_all(b"+PONG\r\n")?,
-            b"SNAPSHOT\r" => { stream }.write_all(b"-ERR unknown subcommand 'SNAPSHOT'\r\n")?,
-            b"DUMP\r" | b"ROOT\r" => break,
-            _ => {}
-        }
-    }
-    Ok(())
-}
-
 #[test]
 #[ignore = "long tier"]
 fn a_backup_says_when_it_is_not_point_in_time() {
-    let (mut nodes, target) = (cluster(&THREE, "quorum"), LocalNodes::single(""));
-    nodes.kill("3");
-    let old_node = TcpListener::bind(("127.0.0.1", nodes.client_port("3"))).unwrap();
-    thread::spawn(move || {
-        for stream in old_node.incoming().flatten() {
-            thread::spawn(move || play_old_node(&stream));
-        }
-    });
-    for (line, why) in
-        [("backup -", "node 3 runs a version"), ("backup - --no-snapshot", "--no-snapshot")]
-    {
-        let output = spawn(&nodes, line).wait_with_output().unwrap();
-        let note = format!("not point-in-time, because {why}");
-        assert!(output.status.success() && stderr(&output).contains(&note), "{}", stderr(&output));
-        check(&target, &output.stdout, line);
-    }
+    let nodes = cluster(&THREE, "quorum");
+    let output = spawn(&nodes, "backup - --no-snapshot").wait_with_output().unwrap();
+    let note = "not point-in-time, because --no-snapshot";
+    assert!(output.status.success() && stderr(&output).contains(note), "{}", stderr(&output));
+    check(&LocalNodes::single(""), &output.stdout, "without a snapshot");
 }

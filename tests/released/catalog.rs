@@ -38,14 +38,4 @@ fn check_archive(archive: &str) {
     check_catalog(&cluster);
 }
 
-#[test]
-#[ignore = "long tier"]
-fn quorums_of_5196b15_keep_their_catalog() {
-    check_archive("5196b15/quorum.tar.gz");
-}
-
-#[test]
-#[ignore = "long tier"]
-fn chains_of_5196b15_keep_their_catalog() {
-    check_archive("5196b15/chain.tar.gz");
-}
+archive_tests!(data_of_5196b15, "5196b15", check_archive, long, long);

@@ -18,14 +18,4 @@ fn check(archive: &str) {
     }
 }
 
-#[test]
-#[ignore = "long tier"]
-fn quorums_of_9d5aa67_keep_their_data() {
-    check("9d5aa67/quorum.tar.gz");
-}
-
-#[test]
-#[ignore = "long tier"]
-fn chains_of_9d5aa67_keep_their_data() {
-    check("9d5aa67/chain.tar.gz");
-}
+archive_tests!(data_of_9d5aa67, "9d5aa67", check, long, long);

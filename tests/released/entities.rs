@@ -25,10 +25,7 @@ async fn notes(ring: &Ring, name: &str, count: usize) -> Vec<String> {
 
 async fn check_data_of_a85240e(archive: &str) {
     let cluster = Cluster::unpack(archive);
-    let nodes = [5554, 5556, 5558, 5560, 5562].map(|id| {
-        let joining = Ring::open(cluster.nodes.path("cluster.toml")).unwrap().with::<Diary>();
-        joining.data_dir(cluster.nodes.path("data")).job("note", write_note).join(id).unwrap()
-    });
+    let nodes = cluster.join(|it| it.with::<Diary>().job("note", write_note));
     let ring = &nodes[0];
     assert_eq!(notes(ring, "a", 2).await, ["first", r#"b Note("asked") true"#]);
     assert_eq!(notes(ring, "jobs", 1).await, ["job"]);
@@ -44,14 +41,10 @@ async fn check_data_of_a85240e(archive: &str) {
     assert_eq!(notes(ring, "dead", 2).await, ["fixed", "retried"]);
 }
 
-#[tokio::test]
-#[ignore = "long tier"]
-async fn quorums_of_a85240e_keep_their_entities() {
-    check_data_of_a85240e("a85240e/quorum.tar.gz").await;
-}
-
-#[tokio::test]
-#[ignore = "long tier"]
-async fn chains_of_a85240e_keep_their_entities() {
-    check_data_of_a85240e("a85240e/chain.tar.gz").await;
-}
+archive_tests!(
+    data_of_a85240e,
+    "a85240e",
+    |it| crate::support::runtime().block_on(check_data_of_a85240e(it)),
+    long,
+    long
+);

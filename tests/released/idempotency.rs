@@ -6,7 +6,6 @@ mod counter;
 
 use crate::{Cluster, is_child_process, support::RespConnection};
 use counter::Counter;
-use simpledynamo::Ring;
 
 const KEYS: u64 = 100;
 
@@ -31,10 +30,7 @@ fn check(archive: &str) {
         return;
     }
     let cluster = Cluster::unpack(archive);
-    let _nodes = [5554, 5556, 5558, 5560, 5562].map(|id| {
-        let joining = Ring::open(cluster.nodes.path("cluster.toml")).unwrap();
-        joining.data_dir(cluster.nodes.path("data")).with::<Counter>().join(id).unwrap()
-    });
+    let _nodes = cluster.join(|it| it.with::<Counter>());
     cluster.nodes.wait_in_sync();
     let mut client = cluster.clients().remove(0);
     cluster.nodes.run("backup all.rdb").unwrap();
@@ -43,13 +39,4 @@ fn check(archive: &str) {
     check_keys(&mut client, "after-the-restore");
 }
 
-#[test]
-fn quorums_of_cc77e06_keep_their_idempotency_keys() {
-    check("cc77e06/quorum.tar.gz");
-}
-
-#[test]
-#[ignore = "long tier"]
-fn chains_of_cc77e06_keep_their_idempotency_keys() {
-    check("cc77e06/chain.tar.gz");
-}
+archive_tests!(data_of_cc77e06, "cc77e06", check, quick, long);

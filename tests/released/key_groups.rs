@@ -21,14 +21,4 @@ fn check(archive: &str) {
     }
 }
 
-#[test]
-#[ignore = "long tier"]
-fn quorums_of_034d40d_keep_their_data() {
-    check("034d40d/quorum.tar.gz");
-}
-
-#[test]
-#[ignore = "long tier"]
-fn chains_of_034d40d_keep_their_data() {
-    check("034d40d/chain.tar.gz");
-}
+archive_tests!(data_of_034d40d, "034d40d", check, long, long);

@@ -1,22 +1,35 @@
 //! Compatibility tests: this version opens the data directories and backups of each release, and
 //! runs the examples of the last one.
 //!
-//! Data format 1 is that of 2b1d859. Format 2 (dcd9321) adds collections and transaction intents.
-//! Format 3 (ce54385) adds the commit log. Format 4 (295c796) adds paged collections and the expiry
-//! of hash fields. Format 5 (a85240e) adds the retries, answers and named timers of entities.
-//! Format 6 (5196b15) adds the catalog; its archives also have a users file and a backup. Format 7
-//! (468a27a) adds the ring map; `ring_map.rs` describes its archives. Release 0.3.0 (29c86ae) has
-//! format 7, too. Format 8 (9d5aa67) adds chunks and the empty key. Format 9 (f76ca40) adds compact
-//! outboxes and timers. Format 10 (034d40d) adds key groups, and is also that of releases 0.4.0
-//! (34bfe47) and 0.5.0 (1c606e4). Format 11 (ddb216d) adds the tables of entities, and is also
-//! that of release 0.6.0 (fb8c22a). Format 12 (cc77e06) adds idempotency tables, and is also that of
-//! release 0.7.0 (89226b3).
-//!
+//! `docs/upgrading.md` names the commit of each data format, and the changelog that of each release.
 //! `COMMIT/quorum.tar.gz` and `COMMIT/chain.tar.gz` contain a `cluster.toml` and the data
 //! directories, as that release left them, and never change. The Rust files beside them have the
 //! types that wrote the data.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
+
+/// Defines the tests `NAME::quorums` and `NAME::chains`, which call `check` with that archive of a
+/// commit. The last two arguments are their tiers.
+macro_rules! archive_tests {
+    ($name:ident, $commit:literal, $check:expr, $quorums:ident, $chains:ident) => {
+        mod $name {
+            use super::*;
+            const CHECK: fn(&str) = $check;
+            archive_tests!($quorums, quorums, concat!($commit, "/quorum.tar.gz"));
+            archive_tests!($chains, chains, concat!($commit, "/chain.tar.gz"));
+        }
+    };
+    (quick, $test:ident, $archive:expr $(, $attribute:meta)?) => {
+        #[test]
+        $(#[$attribute])?
+        fn $test() {
+            CHECK($archive);
+        }
+    };
+    (long, $test:ident, $archive:expr) => {
+        archive_tests!(quick, $test, $archive, ignore = "long tier");
+    };
+}
 
 mod catalog;
 mod chunks;
@@ -48,6 +61,7 @@ mod tables;
 #[path = "89226b3/trips.rs"]
 mod trips;
 
+use simpledynamo::{Joining, Ring};
 use std::{env, path::Path, process::Command, thread};
 use support::{LocalNodes, NIL, RespConnection, decode, until_some};
 
@@ -92,6 +106,13 @@ impl Cluster {
         cluster.nodes.spawn("up", &mut cluster.nodes.command("up"));
         cluster.wait();
         cluster
+    }
+
+    /// Runs all nodes in this process, with the components that `register` adds.
+    fn join(&self, register: impl Fn(Joining) -> Joining) -> Vec<Ring> {
+        let join = |id: &str| register(self.nodes.joining()).join(id.parse().unwrap()).unwrap();
+        let config = self.nodes.read("cluster.toml");
+        config.lines().filter_map(|line| line.strip_prefix("id = ")).map(join).collect()
     }
 
     fn wait(&mut self) {
@@ -165,17 +186,13 @@ fn check_data_of_2b1d859(cluster: &Cluster) {
     assert_eq!(all, format!(":{}", live + 40));
 }
 
-#[test]
-#[ignore = "long tier"]
-fn quorums_of_2b1d859_keep_their_data() {
-    check_data_of_2b1d859(&Cluster::start("2b1d859/quorum.tar.gz"));
-}
-
-#[test]
-#[ignore = "long tier"]
-fn chains_of_2b1d859_keep_their_data() {
-    check_data_of_2b1d859(&Cluster::start("2b1d859/chain.tar.gz"));
-}
+archive_tests!(
+    data_of_2b1d859,
+    "2b1d859",
+    |it| check_data_of_2b1d859(&Cluster::start(it)),
+    long,
+    long
+);
 
 /// Checks every element of the 100 keys of each collection type.
 fn check_data_of_dcd9321(cluster: &Cluster) {
@@ -206,17 +223,13 @@ fn check_data_of_dcd9321(cluster: &Cluster) {
     assert_eq!(nodes[0].ask("DBSIZE"), ":665");
 }
 
-#[test]
-#[ignore = "long tier"]
-fn quorums_of_dcd9321_keep_their_data() {
-    check_data_of_dcd9321(&Cluster::start("dcd9321/quorum.tar.gz"));
-}
-
-#[test]
-#[ignore = "long tier"]
-fn chains_of_dcd9321_keep_their_data() {
-    check_data_of_dcd9321(&Cluster::start("dcd9321/chain.tar.gz"));
-}
+archive_tests!(
+    data_of_dcd9321,
+    "dcd9321",
+    |it| check_data_of_dcd9321(&Cluster::start(it)),
+    long,
+    long
+);
 
 /// Checks the data of a cluster whose nodes were all killed. Half of its writes had reached the
 /// storage engines, and half were only in the commit logs.
@@ -242,17 +255,13 @@ fn check_data_of_ce54385(cluster: &Cluster) {
     }
 }
 
-#[test]
-#[ignore = "long tier"]
-fn quorums_of_ce54385_keep_their_data() {
-    check_data_of_ce54385(&Cluster::start("ce54385/quorum.tar.gz"));
-}
-
-#[test]
-#[ignore = "long tier"]
-fn chains_of_ce54385_keep_their_data() {
-    check_data_of_ce54385(&Cluster::start("ce54385/chain.tar.gz"));
-}
+archive_tests!(
+    data_of_ce54385,
+    "ce54385",
+    |it| check_data_of_ce54385(&Cluster::start(it)),
+    long,
+    long
+);
 
 /// Checks every element of the paged collections of a cluster whose nodes were all killed.
 ///
@@ -304,14 +313,10 @@ fn check_data_of_295c796(cluster: &Cluster) {
     }
 }
 
-#[test]
-#[ignore = "long tier"]
-fn quorums_of_295c796_keep_their_data() {
-    check_data_of_295c796(&Cluster::start("295c796/quorum.tar.gz"));
-}
-
-#[test]
-#[ignore = "long tier"]
-fn chains_of_295c796_keep_their_data() {
-    check_data_of_295c796(&Cluster::start("295c796/chain.tar.gz"));
-}
+archive_tests!(
+    data_of_295c796,
+    "295c796",
+    |it| check_data_of_295c796(&Cluster::start(it)),
+    long,
+    long
+);

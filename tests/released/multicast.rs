@@ -5,19 +5,10 @@ mod room;
 
 use crate::{Cluster, support::WAIT_TIMEOUT};
 use room::{CHAT, Member, Room, Say};
-use simpledynamo::Ring;
 
 async fn check(archive: &str) {
     let cluster = Cluster::unpack(archive);
-    let [ring, ..] = &[5554, 5556, 5558, 5560, 5562].map(|id| {
-        let joining = Ring::open(cluster.nodes.path("cluster.toml")).unwrap();
-        joining
-            .data_dir(cluster.nodes.path("data"))
-            .with::<Room>()
-            .with::<Member>()
-            .join(id)
-            .unwrap()
-    });
+    let ring = &cluster.join(|it| it.with::<Room>().with::<Member>())[0];
     let room = ring.get::<Room>("a").once("three");
     while room.ask(Say { text: "three".to_owned() }).await != Ok(3) {}
     let (lines, mut chat) = (["one", "two", "three"], ring.topic(CHAT, "a").subscribe_after(0));

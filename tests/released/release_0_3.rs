@@ -9,7 +9,7 @@ use crate::{
     support::{RespConnection, WAIT_TIMEOUT},
 };
 use serde::{Deserialize, Serialize};
-use simpledynamo::{Cx, Handle, Ring, entity};
+use simpledynamo::{Cx, Handle, entity};
 
 const KEYS_PER_TYPE: u64 = 40;
 const YEAR_2100: u64 = 4_102_444_800_000;
@@ -51,17 +51,7 @@ fn check_archive(archive: &str) {
     check_data(&cluster);
 }
 
-#[test]
-#[ignore = "long tier"]
-fn quorums_of_29c86ae_keep_their_data() {
-    check_archive("29c86ae/quorum.tar.gz");
-}
-
-#[test]
-#[ignore = "long tier"]
-fn chains_of_29c86ae_keep_their_data() {
-    check_archive("29c86ae/chain.tar.gz");
-}
+archive_tests!(data_of_29c86ae, "29c86ae", check_archive, long, long);
 
 #[derive(Default, Serialize, Deserialize)]
 struct Counter(u64);
@@ -81,10 +71,7 @@ entity!(Counter as "counter": Add);
 #[tokio::test]
 async fn an_entity_of_29c86ae_keeps_its_state() {
     let cluster = Cluster::unpack("29c86ae/chain.tar.gz");
-    let nodes = [1, 2, 3].map(|id| {
-        let joining = Ring::open(cluster.nodes.path("cluster.toml")).unwrap().with::<Counter>();
-        joining.data_dir(cluster.nodes.path("data")).join(id).unwrap()
-    });
+    let nodes = cluster.join(|it| it.with::<Counter>());
     let visits = nodes[0].get::<Counter>("visits").within(WAIT_TIMEOUT);
     assert_eq!(visits.ask(Add(1)).await.unwrap(), KEYS_PER_TYPE + 1);
 }

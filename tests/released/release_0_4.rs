@@ -10,7 +10,7 @@ use crate::{
     support::{RespConnection, WAIT_TIMEOUT, runtime},
 };
 use serde::{Deserialize, Serialize};
-use simpledynamo::{Cx, Handle, Ring, Topic, entity};
+use simpledynamo::{Cx, Handle, Topic, entity};
 
 const KEYS_PER_TYPE: u64 = 10;
 const YEAR_2100: u64 = 4_102_444_800_000;
@@ -78,17 +78,7 @@ fn check_archive(archive: &str) {
     check_data(&cluster);
 }
 
-#[test]
-#[ignore = "long tier"]
-fn quorums_of_34bfe47_keep_their_data() {
-    check_archive("34bfe47/quorum.tar.gz");
-}
-
-#[test]
-#[ignore = "long tier"]
-fn chains_of_34bfe47_keep_their_data() {
-    check_archive("34bfe47/chain.tar.gz");
-}
+archive_tests!(data_of_34bfe47, "34bfe47", check_archive, long, long);
 
 const CHAT: Topic<String> = Topic::new("chat");
 
@@ -115,10 +105,7 @@ entity!(Room as "room": Say);
 
 async fn check_room(archive: &str) {
     let cluster = Cluster::unpack(archive);
-    let [ring, ..] = &[5554, 5556, 5558, 5560, 5562].map(|id| {
-        let joining = Ring::open(cluster.nodes.path("cluster.toml")).unwrap().with::<Room>();
-        joining.data_dir(cluster.nodes.path("data")).join(id).unwrap()
-    });
+    let ring = &cluster.join(|it| it.with::<Room>())[0];
     let say = Say { name: "bob".to_owned(), text: "hello".to_owned() };
     let room = ring.get::<Room>("lounge").within(WAIT_TIMEOUT);
     assert_eq!(room.ask(say).await.unwrap(), ["ann", "bob"]);

@@ -10,16 +10,11 @@ use crate::{
     shop::{Bill, Billing, Invoices, Revenue, SALES},
     support::{WAIT_TIMEOUT, runtime},
 };
-use simpledynamo::Ring;
 
 async fn check_shop(archive: &str) {
     let cluster = Cluster::unpack(archive);
-    let [ring, ..] = &[5554, 5556, 5558, 5560, 5562].map(|id| {
-        let joining = Ring::open(cluster.nodes.path("cluster.toml")).unwrap();
-        let joining = joining.with::<Revenue>().with::<Invoices>();
-        let joining = joining.singleton("billing", Billing::new);
-        joining.data_dir(cluster.nodes.path("data")).join(id).unwrap()
-    });
+    let ring = &cluster
+        .join(|it| it.with::<Revenue>().with::<Invoices>().singleton("billing", Billing::new))[0];
     cluster.nodes.wait_in_sync();
     let mut client = cluster.clients().remove(0);
     for n in 0..10 {
@@ -53,12 +48,4 @@ fn check(archive: &str) {
     }
 }
 
-#[test]
-fn quorums_of_1c606e4_keep_their_subscription_and_singleton() {
-    check("1c606e4/quorum.tar.gz");
-}
-
-#[test]
-fn chains_of_1c606e4_keep_their_subscription_and_singleton() {
-    check("1c606e4/chain.tar.gz");
-}
+archive_tests!(data_of_1c606e4, "1c606e4", check, quick, quick);

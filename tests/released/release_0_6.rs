@@ -26,19 +26,17 @@ const VISITORS: u64 = 40;
 const LAST_SALE: u64 = 8;
 
 /// Starts all nodes. Their jobs do not proceed until `may_ship` is true.
-fn join(cluster: &Cluster, may_ship: &watch::Receiver<bool>) -> [Ring; 5] {
-    [5554, 5556, 5558, 5560, 5562].map(|id| {
+fn join(cluster: &Cluster, may_ship: &watch::Receiver<bool>) -> Vec<Ring> {
+    cluster.join(|joining| {
         let may_ship = may_ship.clone();
-        let joining = Ring::open(cluster.nodes.path("cluster.toml")).unwrap();
         let joining = joining.with::<Shop>().with::<Bank>().with::<Turnstile>();
-        let joining = joining.job("ship", move |sale, cx| {
+        joining.job("ship", move |sale, cx| {
             let mut may_ship = may_ship.clone();
             async move {
                 may_ship.wait_for(|may| *may).await.unwrap();
                 ship(sale, cx).await
             }
-        });
-        joining.data_dir(cluster.nodes.path("data")).join(id).unwrap()
+        })
     })
 }
 
@@ -102,7 +100,7 @@ fn check_turnstile(client: &mut RespConnection) {
 async fn check_market(archive: &str) {
     let cluster = Cluster::unpack(archive);
     let (allow_shipping, may_ship) = watch::channel(false);
-    let [ring, ..] = &join(&cluster, &may_ship);
+    let ring = &join(&cluster, &may_ship)[0];
     cluster.nodes.wait_in_sync();
     let mut client = cluster.clients().remove(0);
     let waiting_jobs = client.lines("KEYS @job/ship/*");
@@ -134,12 +132,4 @@ fn check(archive: &str) {
     }
 }
 
-#[test]
-fn quorums_of_fb8c22a_deliver_their_messages_and_run_their_jobs() {
-    check("fb8c22a/quorum.tar.gz");
-}
-
-#[test]
-fn chains_of_fb8c22a_deliver_their_messages_and_run_their_jobs() {
-    check("fb8c22a/chain.tar.gz");
-}
+archive_tests!(data_of_fb8c22a, "fb8c22a", check, quick, quick);

@@ -132,8 +132,7 @@ impl Office {
 
     fn join(&mut self, id: u32, components: Components) {
         let nodes = &self.cluster.nodes;
-        let joining = Ring::open(nodes.path("cluster.toml")).unwrap().register(components);
-        self.rings.push(joining.data_dir(nodes.path("data")).join(id).unwrap());
+        self.rings.push(nodes.joining().register(components).join(id).unwrap());
     }
 
     /// Restarts node 3 with a function for every job, which succeeds.
@@ -417,15 +416,7 @@ fn check_directories(archive: &str) {
     nodes.until("status", |text| !text.contains(PAUSE_WARNING));
 }
 
-#[test]
-fn quorums_of_89226b3_finish_their_work_once() {
-    check_directories("89226b3/quorum.tar.gz");
-}
-
-#[test]
-fn chains_of_89226b3_finish_their_work_once() {
-    check_directories("89226b3/chain.tar.gz");
-}
+archive_tests!(data_of_89226b3, "89226b3", check_directories, quick, quick);
 
 fn check_backup(archive: &str) {
     if !is_child_process() {
@@ -441,13 +432,4 @@ fn check_backup(archive: &str) {
     office.group("live").finish();
 }
 
-#[test]
-fn a_backup_of_the_quorums_of_89226b3_finishes_its_work_once() {
-    check_backup("89226b3/quorum.tar.gz");
-}
-
-#[test]
-#[ignore = "long tier"]
-fn a_backup_of_the_chains_of_89226b3_finishes_its_work_once() {
-    check_backup("89226b3/chain.tar.gz");
-}
+archive_tests!(backups_of_89226b3, "89226b3", check_backup, quick, long);

@@ -32,10 +32,7 @@ async fn check_rows(ring: &Ring) {
 /// Returns the cluster with the backup `all.rdb`.
 async fn check(archive: &str) -> Cluster {
     let cluster = Cluster::unpack(archive);
-    let [ring, ..] = &[5554, 5556, 5558, 5560, 5562].map(|id| {
-        let joining = Ring::open(cluster.nodes.path("cluster.toml")).unwrap();
-        joining.data_dir(cluster.nodes.path("data")).with::<Library>().join(id).unwrap()
-    });
+    let ring = &cluster.join(|it| it.with::<Library>())[0];
     timeout(WAIT_TIMEOUT, check_rows(ring)).await.unwrap();
     cluster.nodes.wait_in_sync();
     for (file, option) in [("all.rdb", ""), ("live.rdb", " --no-snapshot")] {

@@ -8,7 +8,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use simpledynamo::{common::pidfile, processes::launcher::NodePorts};
+use simpledynamo::{Joining, Ring, common::pidfile, processes::launcher::NodePorts};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
@@ -114,6 +114,11 @@ impl LocalNodes {
 
     pub(crate) fn start(&mut self, id: &str) {
         self.start_with(id, "");
+    }
+
+    /// Prepares a node that runs in the test's own process.
+    pub(crate) fn joining(&self) -> Joining {
+        Ring::open(self.path("cluster.toml")).unwrap().data_dir(self.path("data"))
     }
 
     /// Starts a node with further options.

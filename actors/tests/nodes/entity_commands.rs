@@ -505,23 +505,6 @@ fn every_refused_ask_of_a_multicast_is_answered() {
 }
 
 #[test]
-fn an_id_is_repeated_between_clients_with_and_without_schemas() {
-    let without_schema = |keys: &mut Keys, id: &str| {
-        let body = postcard::to_vec(&note("1")).unwrap();
-        let command = commands::command_once(&Key::from("probe/a"), "Do", &body, id.as_bytes());
-        let reply = keys.execute(&args_of(command));
-        let Ok(Frame::Bulk(bytes)) = reply else { panic!("{reply:?}") };
-        postcard::from_bytes::<usize>(&bytes).unwrap()
-    };
-    let mut keys = Keys::new();
-    assert_eq!(without_schema(&mut keys, "upgrade"), 1);
-    assert_eq!(keys.once("upgrade", note("1")), Ok(1));
-    assert!(keys.once("upgrade", note("2")).unwrap_err().contains("its own id"));
-    assert_eq!(keys.once("rollback", note("1")), Ok(2));
-    assert_eq!(without_schema(&mut keys, "rollback"), 2);
-}
-
-#[test]
 fn an_entity_keeps_one_record_for_each_producer() {
     use commands::producer;
     let mut keys = Keys::new();

@@ -51,7 +51,7 @@ struct Request {
 }
 
 struct Node {
-    /// `None` while the node is down, or runs a version without leases.
+    /// `None` while the node is down.
     leases: Option<NodeLeases>,
     request: Option<Request>,
     next_tick: u64,

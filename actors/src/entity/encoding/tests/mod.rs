@@ -220,8 +220,6 @@ fn an_unknown_field_with_its_default_value_is_dropped() {
     let bytes = stored(&vec![line(0, false), line(7, false)]);
     let lines: Vec<OldLine> = decode_exactly(&bytes).unwrap();
     assert_eq!(lines, [OldLine { pieces: 0 }, OldLine { pieces: 7 }]);
-    // Release 0.4.0 parses a schema like this.
-    postcard::from_bytes::<Vec<schema::Shape<'_>>>(schema::split(&bytes).unwrap().1).unwrap();
 
     types! { struct OldGet; struct Get { limit: Option<u8> } }
     assert_eq!(decode_exactly::<OldGet>(&stored(&Get { limit: None })).unwrap(), OldGet);
