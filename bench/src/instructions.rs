@@ -291,7 +291,7 @@ fn drive(
     let value = if kind == "SET" { format!(" {}", "v".repeat(100)) } else { String::new() };
     let client = || -> io::Result<()> {
         let mut connection = Connection::open(front)?;
-        // The counts are those of single-key operations. Older versions refuse this, and need none.
+        // The counts are those of single-key operations.
         connection.request("DYNAMO PIPELINE CONCURRENT")?;
         loop {
             let first = begun.fetch_add(pipeline, Ordering::Relaxed);

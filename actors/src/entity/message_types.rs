@@ -1,7 +1,7 @@
 //! Message types: the Rust types of a program's encoded messages, by which a test selects events.
 //!
 //! A type is identified by its path, because a `TypeId` needs the bound `'static`, which the
-//! released signatures of topics and of `decode` lack.
+//! documented signatures of topics and of `decode` lack.
 
 use super::{EntityTypes, MessageType, catch_panic, encoding::decode_exactly};
 use parking_lot::Mutex;

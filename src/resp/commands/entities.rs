@@ -73,8 +73,7 @@ pub(super) fn rows(call: &mut Call<'_>) -> Result<Action, Failure> {
     call.single(name, command)
 }
 
-/// Replies with an entity's stored header, or with nil. The read needs no command at the key's
-/// coordinator, which may therefore have an older release.
+/// Replies with an entity's stored header, or with nil.
 pub(super) fn inspect(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, name] = call.args else { return Err(call.wrong_arguments()) };
     let key = call.key(name)?;

@@ -7,8 +7,7 @@ use crate::{
 };
 use bytes::Bytes;
 
-/// `TOKEN_KEY TOKEN COMMAND KEY [ARGUMENT …]`. No coordinator executes it, so the nodes
-/// of older releases need not know it.
+/// `TOKEN_KEY TOKEN COMMAND KEY [ARGUMENT …]`. Only a transaction executes it.
 pub(crate) const FENCED: &str = "entity|fenced";
 
 pub const TOKEN_PREFIX: &str = "@singleton:";

@@ -3,7 +3,7 @@
 //!
 //! The sender computes them, because only its type knows the defaults. The node that compares two
 //! needs no type. A digest ends the schema of a message, and that of the reply in its idempotency
-//! record. Older releases ignore it in both places.
+//! record.
 
 use super::{Invocation, schema};
 use crate::{

@@ -26,8 +26,7 @@ pub struct Alive {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Missed {}
 
-/// Like [`Missed`], but the sender has dropped no message, so the node's checks stay valid. An
-/// older node skips it, and has only its periodic pass.
+/// Like [`Missed`], but the sender has dropped no message, so the node's checks stay valid.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Suspected {}
 
