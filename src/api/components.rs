@@ -20,19 +20,19 @@ macro_rules! registration_methods {
     ($(#[$attribute:meta])*) => {
         /// Registers an entity type.
         $(#[$attribute])*
-        pub fn with<E: $crate::Entity>(self) -> Self {
+        pub fn with<E: simpledynamo_actors::entity::Entity>(self) -> Self {
             self.change(|all| all.add_type(E::entity_type()))
         }
 
         /// Registers a [`Workflow`](crate::Workflow).
         $(#[$attribute])*
-        pub fn workflow<W: $crate::Workflow>(self) -> Self {
-            self.with::<$crate::Run<W>>().with::<simpledynamo_actors::entity::workflow::RunCounts>()
+        pub fn workflow<W: simpledynamo_actors::entity::workflow::Workflow>(self) -> Self {
+            self.with::<simpledynamo_actors::entity::workflow::Run<W>>().with::<simpledynamo_actors::entity::workflow::RunCounts>()
         }
 
         /// Registers all of `components`, which a program can share with its tests.
         $(#[$attribute])*
-        pub fn register(self, components: $crate::Components) -> Self {
+        pub fn register(self, components: $crate::api::Components) -> Self {
             self.change(|all| all.extend(components))
         }
 
@@ -42,12 +42,12 @@ macro_rules! registration_methods {
         /// a [permanent](crate::JobError::permanent) error, or its
         /// [`RetryPolicy`](crate::RetryPolicy) ends it. A node's job functions share one thread.
         $(#[$attribute])*
-        pub fn worker<I, O, F, D>(self, job: $crate::Job<I, O>, function: F) -> Self
+        pub fn worker<I, O, F, D>(self, job: simpledynamo_actors::entity::Job<I, O>, function: F) -> Self
         where
             I: serde::de::DeserializeOwned,
             O: serde::Serialize + serde::de::DeserializeOwned + 'static,
-            F: Fn(I, $crate::JobCx) -> D + Send + 'static,
-            D: Future<Output = Result<O, $crate::JobError>> + 'static,
+            F: Fn(I, $crate::api::JobCx) -> D + Send + 'static,
+            D: Future<Output = Result<O, $crate::api::JobError>> + 'static,
         {
             let name = simpledynamo_data::entity::jobs::stored_name(job.name());
             self.change(|all| all.jobs.add(name, function))
@@ -59,7 +59,7 @@ macro_rules! registration_methods {
         pub fn job<J, F, D, E>(self, name: &str, function: F) -> Self
         where
             J: serde::de::DeserializeOwned,
-            F: Fn(J, $crate::JobCx) -> D + Send + 'static,
+            F: Fn(J, $crate::api::JobCx) -> D + Send + 'static,
             D: Future<Output = Result<(), E>> + 'static,
             E: std::fmt::Display,
         {
@@ -72,7 +72,7 @@ macro_rules! registration_methods {
 
         /// Sets how the jobs named `name` are retried.
         $(#[$attribute])*
-        pub fn retry(self, name: &str, policy: $crate::RetryPolicy) -> Self {
+        pub fn retry(self, name: &str, policy: $crate::api::RetryPolicy) -> Self {
             self.change(|all| all.jobs.set_policy(name, policy))
         }
 
@@ -90,7 +90,7 @@ macro_rules! registration_methods {
         pub fn actor<A: $crate::api::remote::RemoteActor>(
             self,
             name: &str,
-            create: impl Fn($crate::Ring, u32) -> A + Send + Sync + 'static,
+            create: impl Fn($crate::api::Ring, u32) -> A + Send + Sync + 'static,
         ) -> Self {
             self.change(|all| all.actors.add(name, create))
         }
@@ -106,7 +106,7 @@ macro_rules! registration_methods {
         pub fn singleton<A: $crate::api::remote::RemoteActor>(
             self,
             name: &str,
-            create: impl Fn($crate::Ring, u32, u64) -> A + Send + Sync + 'static,
+            create: impl Fn($crate::api::Ring, u32, u64) -> A + Send + Sync + 'static,
         ) -> Self {
             self.change(|all| all.actors.add_singleton(name, create))
         }

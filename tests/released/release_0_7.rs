@@ -416,7 +416,7 @@ fn check_directories(archive: &str) {
     nodes.until("status", |text| !text.contains(PAUSE_WARNING));
 }
 
-archive_tests!(data_of_89226b3, "89226b3", check_directories, quick, quick);
+archive_tests!(data_of_89226b3, "89226b3", check_directories, quick, long);
 
 fn check_backup(archive: &str) {
     if !is_child_process() {
@@ -432,4 +432,4 @@ fn check_backup(archive: &str) {
     office.group("live").finish();
 }
 
-archive_tests!(backups_of_89226b3, "89226b3", check_backup, quick, long);
+archive_tests!(backups_of_89226b3, "89226b3", check_backup, long, long);

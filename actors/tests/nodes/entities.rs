@@ -429,8 +429,8 @@ fn only_the_lease_holder_extends_a_job() {
     let mut stored = BTreeMap::new();
     let (clerk, write) = entity::ask::<Clerk, _>("a", &Write(5)).unwrap();
     execute(&mut stored, 1_000, &args(write));
-    assert_eq!(execute(&mut stored, 1_001, &deliver(&clerk)), Frame::Int(1));
-    assert_eq!(execute(&mut stored, 1_001, &deliver(&clerk)), Frame::Int(0), "it was delivered");
+    assert_eq!(execute(&mut stored, 1_001, &deliver(&clerk)), Frame::Array(vec![Frame::Nil]));
+    assert_eq!(execute(&mut stored, 1_001, &deliver(&clerk)), Frame::Array(Vec::new()));
     let key = stored.keys().find(|key| jobs::is_job(key)).unwrap().clone();
     assert_eq!(jobs::names(&key), Some(("mail", "clerk/a-1000-7-0")));
     let mut postpone = |now, turn, next| match execute(

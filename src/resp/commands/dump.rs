@@ -59,7 +59,7 @@ pub(super) fn dump(call: &mut Call<'_>) -> Result<Action, Failure> {
     let [_, _, from, to, option] = call.args else { return Err(call.wrong_arguments()) };
     // With this word, the client confirms that it reads the named keys.
     if !args::is(option, "PAGED") {
-        return Err(args::SYNTAX.into());
+        return Err(args::SYNTAX);
     }
     let position =
         |raw| number(raw).ok_or("ERR a position must be a number from 0 to 18446744073709551615");

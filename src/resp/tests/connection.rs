@@ -59,9 +59,8 @@ async fn a_multi_key_command_waits_for_earlier_commands() {
     until(|| server.state.borrow().waiting.len() == 1).await;
     server.state.borrow_mut().release(1);
     until(|| server.state.borrow().waiting.len() == 2).await;
+    server.state.borrow_mut().hold = false;
     server.state.borrow_mut().release(2);
-    until(|| server.state.borrow().waiting.len() == 1).await;
-    server.state.borrow_mut().release(1);
     for reply in ["+OK\r\n", "*2\r\n$1\r\n1\r\n$-1\r\n", "+OK\r\n", ":1\r\n"] {
         assert_eq!(client.reply().await, reply);
     }

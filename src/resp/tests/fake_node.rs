@@ -65,8 +65,15 @@ pub(super) struct FakeState {
 impl FakeState {
     fn live(&self, from: u64) -> impl Iterator<Item = (u64, Key)> + '_ {
         let wall = Clock::system().wall();
-        let live =
-            move |record: &Record| record.datum.value().is_some() && !record.datum.expired(wall);
+        // A real scan waits for the transaction of a locked key, which commits in these tests.
+        let live = move |record: &Record| {
+            let written = match &record.datum {
+                Datum::Locked(locked) => locked.intents.iter().find(|it| !it.finished),
+                _ => None,
+            };
+            let datum = written.and_then(|it| it.write.as_ref()).unwrap_or(&record.datum);
+            datum.value().is_some() && !datum.expired(wall)
+        };
         let rows = self.rows.iter().filter(move |(_, record)| live(record));
         rows.filter(move |((at, _), _)| *at >= from).map(|(row, _)| row.clone())
     }

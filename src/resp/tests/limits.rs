@@ -147,9 +147,9 @@ async fn channel_listings_and_sort_lookups_are_limited_in_bytes() {
     }
     assert!(client.ask("PUBSUB CHANNELS").await.starts_with("-ERR the reply would be larger"));
 
-    // More keys than a transaction may have, and none of them exists.
-    let elements: String = (0..1_030).map(|number| format!(" {number}")).collect();
-    client.expect(&format!("RPUSH l{elements}"), ":1030\r\n").await;
-    let reply = client.ask("SORT l GET a:* GET b:* GET c:*").await;
+    // The keys are too long for a transaction, and none of them exists.
+    let elements: String = (0..2_110).map(|number| format!(" {number}")).collect();
+    client.expect(&format!("RPUSH l{elements}"), ":2110\r\n").await;
+    let reply = client.ask(&format!("SORT l GET {}:*", "a".repeat(4_000))).await;
     assert!(reply.starts_with("-ERR SORT would look up more than"), "{reply:.99}");
 }

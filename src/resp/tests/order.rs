@@ -64,7 +64,7 @@ async fn the_commands_behind_an_unknown_outcome_are_refused() {
     let server = TestServer::start(settings()).await;
     let mut client = server.connect().await;
     server.state.borrow_mut().verdicts.insert("lost".into(), Verdict::Unknown);
-    let long = format!("INCR lost{}", ";INCR a".repeat(20_000));
+    let long = format!("INCR lost;ROLE{}", ";INCR a".repeat(20_000));
     for (commands, expected) in [
         (
             "INCR lost;INCR a;MSET a 1 b 2;PUBLISH c m;PING",
@@ -75,7 +75,7 @@ async fn the_commands_behind_an_unknown_outcome_are_refused() {
         ("INCR lost;WATCH a", "-UNKNOWN -NOQUORUM"),
         // The refused `WATCH` still guards the transaction.
         ("MULTI;INCR a;EXEC", "+OK +QUEUED *-1"),
-        (&long, &format!("-UNKNOWN{}", " -NOQUORUM".repeat(20_000))),
+        (&long, &format!("-UNKNOWN *3{}", " -NOQUORUM".repeat(20_000))),
     ] {
         let replies = codes(&mut client, commands).await;
         assert!(replies == expected, "{commands:.60}: {replies:.200}");

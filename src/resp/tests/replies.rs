@@ -332,13 +332,20 @@ async fn verdicts_reach_the_client_and_a_half_done_command_is_unknown() {
         ("MGET a no", "-NOQUORUM 5554-1-5 not applied: "),
         ("DEL no no2", "-NOQUORUM 5554-1-6 not applied: "),
         ("MSET no 1 no2 2", "-NOQUORUM 5554-1-8 not applied: "),
-        ("MSET a 1 no 2", "-UNKNOWN 5554-1-11 the outcome is not known for all of the 2 keys"),
-        ("DEL no who", "-UNKNOWN 5554-1-"),
-        ("EXISTS a no", "-NOQUORUM 5554-1-15 not applied: "),
+        ("MSET a 1 no 2", "-NOQUORUM 5554-1-11 not applied: "),
+        ("EXISTS a no", "-NOQUORUM 5554-1-"),
     ] {
         let reply = client.ask(line).await;
         assert!(reply.starts_with(start), "{line}: {reply}");
     }
+    client.expect("GET a", "$-1\r\n").await;
+    // These names need two transactions, of which the first succeeds.
+    let names = Vec::from_iter((0..1_100).map(|number| format!("{number:04000}")));
+    let keys = ["a"].into_iter().chain(names.iter().map(String::as_str)).chain(["no"]);
+    let pairs = keys.flat_map(|key| [key.as_bytes(), b"1"]);
+    client.send(super::request(&Vec::from_iter([&b"MSET"[..]].into_iter().chain(pairs)))).await;
+    let reply = client.reply().await;
+    assert!(reply.starts_with("-UNKNOWN") && reply.contains("all of the 1102 keys"), "{reply}");
     client.expect("GET a", "$1\r\n1\r\n").await;
 }
 

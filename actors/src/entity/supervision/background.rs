@@ -19,6 +19,7 @@ use std::{
     time::Instant,
 };
 
+#[allow(clippy::large_enum_variant, reason = "it is returned once, and nearly always `Ended`")]
 pub(super) enum ThreadOutcome {
     Ended(Result<Handled, HandlingError>),
     /// The thread could not be spawned, or did not start in time.

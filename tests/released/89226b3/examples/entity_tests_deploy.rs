@@ -41,6 +41,7 @@ fn main() -> Result<(), Failure> {
 }
 
 #[test]
+#[ignore = "long tier"]
 fn passes() {
     main().unwrap();
 }

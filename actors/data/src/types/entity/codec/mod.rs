@@ -17,8 +17,6 @@
 mod entries;
 mod legacy;
 #[cfg(test)]
-mod release_0_7;
-#[cfg(test)]
 mod tests;
 
 use super::{DeliveryState, IdempotencyRecord, OutgoingMessage, StoredEntity, heads};

@@ -1,6 +1,8 @@
 //! The stored bytes, and their meaning for release 0.7.0.
 
-use super::{release_0_7 as old, *};
+mod release_0_7;
+
+use super::*;
 use crate::{
     types::{
         entity::{AnswerTo, DueTimer, OpenJob, ScheduledEnd, StoredJob, Subscription, Timer},
@@ -9,6 +11,7 @@ use crate::{
     value::database::Database,
 };
 use proptest::{collection::vec, option, prelude::*, sample::select};
+use release_0_7 as old;
 
 fn encoded(write: impl FnOnce(&mut Packer)) -> Value {
     let mut to = Packer::default();
