@@ -1,6 +1,6 @@
 //! Pub/sub counts, `CLIENT LIST`, `CLIENT KILL` and `CLIENT TRACKING` across real nodes.
 
-use crate::support::{LocalNodes, RespConnection, until};
+use crate::support::{LocalNodes, RespConnection, strategy_tests, until};
 use std::time::{Duration, Instant};
 
 const IDS: [&str; 3] = ["1", "2", "3"];
@@ -123,7 +123,7 @@ fn await_invalidation(
     });
 }
 
-fn writes_through_another_node_invalidate(replication: &str) {
+fn check_invalidation(replication: &str) {
     let (nodes, [_, mut writer, _]) = start(replication);
     let mut reader = tracking_client(&nodes, "1");
     for (before, after) in [
@@ -143,16 +143,7 @@ fn writes_through_another_node_invalidate(replication: &str) {
     until("a flush", || reader.reply() == FLUSH);
 }
 
-#[test]
-fn writes_through_another_node_invalidate_with_quorums() {
-    writes_through_another_node_invalidate("quorum");
-}
-
-#[test]
-#[ignore = "long tier"]
-fn writes_through_another_node_invalidate_with_chains() {
-    writes_through_another_node_invalidate("chain");
-}
+strategy_tests!(writes_through_another_node_invalidate, check_invalidation, quick, long);
 
 #[test]
 fn tracking_flushes_for_a_dead_node_and_goes_on_without_it() {

@@ -1,7 +1,7 @@
 //! Collections above the size of the largest value, on real processes: reads, catch-up, drafts,
 //! garbage collection, limits, and what an operator sees of them.
 
-use crate::support::{LocalNodes, NIL, RespConnection, hex, until, until_some};
+use crate::support::{LocalNodes, NIL, RespConnection, hex, strategy_tests, until, until_some};
 use std::ops::Range;
 
 const THREE: [&str; 3] = ["1", "2", "3"];
@@ -80,7 +80,7 @@ fn check_key_view(nodes: &LocalNodes, key: &str) {
     assert!(stored["bytes"].as_u64().unwrap() >= COLLECTION_BYTES as u64, "{stored}");
 }
 
-fn every_node_reads_them_and_del_frees_their_pages(replication: &str) {
+fn check_reads_and_deletion(replication: &str) {
     let nodes = LocalNodes::new(&FOUR, replication).started();
     // One command with all elements needs a draft.
     add(&mut nodes.connect("1"), 0..ELEMENTS);
@@ -96,19 +96,14 @@ fn every_node_reads_them_and_del_frees_their_pages(replication: &str) {
     assert_eq!(total(&nodes, &FOUR, "dynamo_pages_lost_total"), 0);
 }
 
-#[test]
-#[ignore = "long tier"]
-fn every_node_reads_them_and_del_frees_their_pages_with_quorums() {
-    every_node_reads_them_and_del_frees_their_pages("quorum");
-}
+strategy_tests!(
+    every_node_reads_them_and_del_frees_their_pages,
+    check_reads_and_deletion,
+    long,
+    long
+);
 
-#[test]
-#[ignore = "long tier"]
-fn every_node_reads_them_and_del_frees_their_pages_with_chains() {
-    every_node_reads_them_and_del_frees_their_pages("chain");
-}
-
-fn they_survive_an_absence_and_the_loss_of_each_disk(replication: &str) {
+fn check_losses(replication: &str) {
     let mut nodes = LocalNodes::new(&THREE, replication).started();
     add(&mut nodes.connect("1"), 0..ELEMENTS / 2);
     nodes.kill("3");
@@ -138,19 +133,9 @@ fn they_survive_an_absence_and_the_loss_of_each_disk(replication: &str) {
     assert!(total(&nodes, &THREE, "dynamo_pages_read_total") > 0);
 }
 
-#[test]
-#[ignore = "long tier"]
-fn they_survive_an_absence_and_the_loss_of_each_disk_with_quorums() {
-    they_survive_an_absence_and_the_loss_of_each_disk("quorum");
-}
+strategy_tests!(they_survive_an_absence_and_the_loss_of_each_disk, check_losses, long, long);
 
-#[test]
-#[ignore = "long tier"]
-fn they_survive_an_absence_and_the_loss_of_each_disk_with_chains() {
-    they_survive_an_absence_and_the_loss_of_each_disk("chain");
-}
-
-fn an_interrupted_rename_leaves_the_old_or_the_new_state(replication: &str) {
+fn check_interrupted_rename(replication: &str) {
     const PARTS: usize = 8;
     let mut nodes = LocalNodes::new(&THREE, replication).started();
     let (mut client, all) = (nodes.connect("1"), elements(0..PARTS * 100));
@@ -178,17 +163,12 @@ fn an_interrupted_rename_leaves_the_old_or_the_new_state(replication: &str) {
     }
 }
 
-#[test]
-#[ignore = "long tier"]
-fn an_interrupted_rename_leaves_the_old_or_the_new_state_with_quorums() {
-    an_interrupted_rename_leaves_the_old_or_the_new_state("quorum");
-}
-
-#[test]
-#[ignore = "long tier"]
-fn an_interrupted_rename_leaves_the_old_or_the_new_state_with_chains() {
-    an_interrupted_rename_leaves_the_old_or_the_new_state("chain");
-}
+strategy_tests!(
+    an_interrupted_rename_leaves_the_old_or_the_new_state,
+    check_interrupted_rename,
+    long,
+    long
+);
 
 #[test]
 fn a_reply_result_or_element_above_its_limit_is_refused_without_an_effect() {

@@ -1,7 +1,7 @@
 //! The documented recovery of a cluster in which every node has found its store damaged, renamed
 //! it, and started empty.
 
-use crate::support::LocalNodes;
+use crate::support::{LocalNodes, strategy_tests};
 use simpledynamo_actors::storage::damaged_stores;
 use std::fs;
 
@@ -52,7 +52,7 @@ pub(crate) fn accept_losses(nodes: &mut LocalNodes) -> String {
     nodes.wait_in_sync()
 }
 
-fn set_aside_stores_are_reported_and_restored(replication: &str) {
+fn check_set_aside_stores(replication: &str) {
     let mut nodes = with_set_aside_stores(replication);
     for id in IDS {
         let refused = nodes.run(&format!("accept-loss {id}")).unwrap_err();
@@ -71,14 +71,4 @@ fn set_aside_stores_are_reported_and_restored(replication: &str) {
     assert!(refused.contains("--force") || refused.contains("cannot be restored"), "{refused}");
 }
 
-#[test]
-#[ignore = "long tier"]
-fn set_aside_stores_are_reported_and_restored_with_quorums() {
-    set_aside_stores_are_reported_and_restored("quorum");
-}
-
-#[test]
-#[ignore = "long tier"]
-fn set_aside_stores_are_reported_and_restored_with_chains() {
-    set_aside_stores_are_reported_and_restored("chain");
-}
+strategy_tests!(set_aside_stores_are_reported_and_restored, check_set_aside_stores, long, long);

@@ -1,6 +1,6 @@
 //! Backups of one moment, under transactions and node kills, and backups to standard output.
 
-use crate::support::{LocalNodes, RespConnection, send_signal, until};
+use crate::support::{LocalNodes, RespConnection, send_signal, strategy_tests, until};
 use nix::sys::signal::Signal;
 use simpledynamo_data::common::splitmix;
 use std::{
@@ -179,17 +179,7 @@ fn trial(replication: &str) {
     });
 }
 
-#[test]
-#[ignore = "long tier"]
-fn backups_with_quorums_are_of_one_moment() {
-    trial("quorum");
-}
-
-#[test]
-#[ignore = "long tier"]
-fn backups_with_chains_are_of_one_moment() {
-    trial("chain");
-}
+strategy_tests!(backups_are_of_one_moment, trial, long, long);
 
 #[test]
 #[ignore = "long tier"]

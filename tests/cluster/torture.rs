@@ -6,7 +6,7 @@
 use crate::{
     cores::Cores,
     seeds,
-    support::{decode, dynamo},
+    support::{decode, dynamo, strategy_tests},
 };
 use std::{
     fs,
@@ -109,21 +109,11 @@ fn lost_acknowledged_writes_are_detected() {
     assert!(code == 1 && out.starts_with("NOT linearizable"), "{out}");
 }
 
-#[test]
-#[ignore = "long tier"]
-fn quorums_under_every_kind_of_fault_stay_linearizable() {
-    torture("quorum", "sha1", "0");
-}
+strategy_tests!(every_fault_is_linearizable, |it| torture(it, "sha1", "0"), long, long);
 
 #[test]
 #[ignore = "long tier"]
-fn chains_under_every_kind_of_fault_stay_linearizable() {
-    torture("chain", "sha1", "0");
-}
-
-#[test]
-#[ignore = "long tier"]
-fn shards_and_slots_under_every_kind_of_fault_stay_linearizable() {
+fn shards_and_slots_every_fault_is_linearizable() {
     torture("quorum", "slots", "2");
 }
 

@@ -2,7 +2,7 @@
 
 use crate::{
     runtime,
-    support::{LocalNodes, RespConnection, until},
+    support::{LocalNodes, RespConnection, strategy_tests, until},
 };
 use serde::{Deserialize, Serialize};
 use simpledynamo::{Cx, Handle, Loaded, Look, Published, Ring, Table, Topic, entity};
@@ -270,15 +270,7 @@ fn check_killed_restore(replication: &str) {
     target.check_complete();
 }
 
-#[test]
-fn a_killed_restore_is_repeated_with_quorums() {
-    check_killed_restore("quorum");
-}
-
-#[test]
-fn a_killed_restore_is_repeated_with_chains() {
-    check_killed_restore("chain");
-}
+strategy_tests!(a_killed_restore_is_repeated, check_killed_restore, quick, quick);
 
 fn check_killed_replacement(replication: &str) {
     let mut target = Target::configure(replication).started();
@@ -314,16 +306,7 @@ fn check_killed_replacement(replication: &str) {
     target.check_complete();
 }
 
-#[test]
-fn a_killed_replacement_is_repeated_with_quorums() {
-    check_killed_replacement("quorum");
-}
-
-#[test]
-#[ignore = "long tier"]
-fn a_killed_replacement_is_repeated_with_chains() {
-    check_killed_replacement("chain");
-}
+strategy_tests!(a_killed_replacement_is_repeated, check_killed_replacement, quick, long);
 
 #[test]
 fn a_restore_that_skips_a_key_fails_and_keeps_its_entities_paused() {

@@ -41,10 +41,4 @@ async fn check_data_of_a85240e(archive: &str) {
     assert_eq!(notes(ring, "dead", 2).await, ["fixed", "retried"]);
 }
 
-archive_tests!(
-    data_of_a85240e,
-    "a85240e",
-    |it| crate::support::runtime().block_on(check_data_of_a85240e(it)),
-    long,
-    long
-);
+archive_tests!(data_of_a85240e, "a85240e", crate::awaited(check_data_of_a85240e), long, long);

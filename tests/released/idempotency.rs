@@ -1,11 +1,7 @@
 //! Data format 12. Its cluster was killed with two entities that have idempotency tables. One also
 //! has a table of its own. The wall clock showed the year 2100, so that the keys have not expired.
 
-#[path = "cc77e06/counter.rs"]
-mod counter;
-
-use crate::{Cluster, is_child_process, support::RespConnection};
-use counter::Counter;
+use crate::{Cluster, counter::Counter, isolated, support::RespConnection};
 
 const KEYS: u64 = 100;
 
@@ -26,9 +22,6 @@ fn check_keys(client: &mut RespConnection, further: &str) {
 }
 
 fn check(archive: &str) {
-    if !is_child_process() {
-        return;
-    }
     let cluster = Cluster::unpack(archive);
     let _nodes = cluster.join(|it| it.with::<Counter>());
     cluster.nodes.wait_in_sync();
@@ -39,4 +32,4 @@ fn check(archive: &str) {
     check_keys(&mut client, "after-the-restore");
 }
 
-archive_tests!(data_of_cc77e06, "cc77e06", check, quick, long);
+archive_tests!(data_of_cc77e06, "cc77e06", isolated(check), quick, long);

@@ -8,31 +8,17 @@
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
 
-/// Defines the tests `NAME::quorums` and `NAME::chains`, which call `check` with that archive of a
-/// commit. The last two arguments are their tiers.
+/// Like [`support::strategy_tests`], where `check` gets that strategy's archive of a commit.
 macro_rules! archive_tests {
-    ($name:ident, $commit:literal, $check:expr, $quorums:ident, $chains:ident) => {
-        mod $name {
-            use super::*;
-            const CHECK: fn(&str) = $check;
-            archive_tests!($quorums, quorums, concat!($commit, "/quorum.tar.gz"));
-            archive_tests!($chains, chains, concat!($commit, "/chain.tar.gz"));
-        }
-    };
-    (quick, $test:ident, $archive:expr $(, $attribute:meta)?) => {
-        #[test]
-        $(#[$attribute])?
-        fn $test() {
-            CHECK($archive);
-        }
-    };
-    (long, $test:ident, $archive:expr) => {
-        archive_tests!(quick, $test, $archive, ignore = "long tier");
+    ($name:ident, $commit:literal, $check:expr, $($tier:ident),+) => {
+        crate::support::strategy_tests!($name, |it| $check(&format!("{}/{it}.tar.gz", $commit)), $($tier),+);
     };
 }
 
 mod catalog;
 mod chunks;
+#[path = "cc77e06/counter.rs"]
+mod counter;
 #[path = "a85240e/diary.rs"]
 mod diary;
 mod entities;
@@ -63,16 +49,17 @@ mod trips;
 
 use simpledynamo::{Joining, Ring};
 use std::{env, path::Path, process::Command, thread};
-use support::{LocalNodes, NIL, RespConnection, decode, until_some};
+use support::{LocalNodes, NIL, RespConnection, WAIT_TIMEOUT, decode, runtime, until_some};
+use tokio::time::timeout;
 
-/// Runs the current test again in a child process, where it must pass. Returns true only there.
+/// Runs the current test again in a child process, where it must pass. Only there does it call `check`.
 ///
 /// A test that joins a cluster with slots needs that, because a process has only one placement and
 /// the other tests use SHA-1 placement.
-fn is_child_process() -> bool {
+fn in_child_process(check: impl FnOnce()) {
     const IS_CHILD: &str = "RELEASED_IS_CHILD";
     if env::var_os(IS_CHILD).is_some() {
-        return true;
+        return check();
     }
     let mut child = Command::new(env::current_exe().unwrap());
     child
@@ -80,7 +67,6 @@ fn is_child_process() -> bool {
         .env(IS_CHILD, "1");
     let (code, out, err) = decode(child.output().unwrap());
     assert!(code == 0 && out.contains(" 1 passed"), "{out}{err}");
-    false
 }
 
 /// A cluster on the data directories of an earlier release, run by this version on free ports.
@@ -127,6 +113,21 @@ impl Cluster {
     fn clients(&self) -> Vec<RespConnection> {
         self.client_ports.iter().copied().map(RespConnection::to).collect()
     }
+}
+
+/// Makes the check of an archive run [in a child process](in_child_process).
+fn isolated(check: impl Fn(&str)) -> impl Fn(&str) {
+    move |archive| in_child_process(|| check(archive))
+}
+
+/// Awaits the check of an archive, for a limited time.
+fn awaited(check: impl AsyncFn(&str)) -> impl Fn(&str) {
+    move |it| runtime().block_on(async { timeout(WAIT_TIMEOUT, check(it)).await }).unwrap()
+}
+
+/// Turns a check of a running cluster into that of an archive.
+fn started(check: fn(&Cluster)) -> impl Fn(&str) {
+    move |archive| check(&Cluster::start(archive))
 }
 
 /// Returns the configuration with free ports and a long deadline, and its client ports.
@@ -186,13 +187,7 @@ fn check_data_of_2b1d859(cluster: &Cluster) {
     assert_eq!(all, format!(":{}", live + 40));
 }
 
-archive_tests!(
-    data_of_2b1d859,
-    "2b1d859",
-    |it| check_data_of_2b1d859(&Cluster::start(it)),
-    long,
-    long
-);
+archive_tests!(data_of_2b1d859, "2b1d859", started(check_data_of_2b1d859), long, long);
 
 /// Checks every element of the 100 keys of each collection type.
 fn check_data_of_dcd9321(cluster: &Cluster) {
@@ -223,13 +218,7 @@ fn check_data_of_dcd9321(cluster: &Cluster) {
     assert_eq!(nodes[0].ask("DBSIZE"), ":665");
 }
 
-archive_tests!(
-    data_of_dcd9321,
-    "dcd9321",
-    |it| check_data_of_dcd9321(&Cluster::start(it)),
-    long,
-    long
-);
+archive_tests!(data_of_dcd9321, "dcd9321", started(check_data_of_dcd9321), long, long);
 
 /// Checks the data of a cluster whose nodes were all killed. Half of its writes had reached the
 /// storage engines, and half were only in the commit logs.
@@ -255,13 +244,7 @@ fn check_data_of_ce54385(cluster: &Cluster) {
     }
 }
 
-archive_tests!(
-    data_of_ce54385,
-    "ce54385",
-    |it| check_data_of_ce54385(&Cluster::start(it)),
-    long,
-    long
-);
+archive_tests!(data_of_ce54385, "ce54385", started(check_data_of_ce54385), long, long);
 
 /// Checks every element of the paged collections of a cluster whose nodes were all killed.
 ///
@@ -313,10 +296,4 @@ fn check_data_of_295c796(cluster: &Cluster) {
     }
 }
 
-archive_tests!(
-    data_of_295c796,
-    "295c796",
-    |it| check_data_of_295c796(&Cluster::start(it)),
-    long,
-    long
-);
+archive_tests!(data_of_295c796, "295c796", started(check_data_of_295c796), long, long);

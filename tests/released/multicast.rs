@@ -3,7 +3,7 @@
 #[path = "f76ca40/room.rs"]
 mod room;
 
-use crate::{Cluster, support::WAIT_TIMEOUT};
+use crate::{Cluster, awaited};
 use room::{CHAT, Member, Room, Say};
 
 async fn check(archive: &str) {
@@ -21,10 +21,4 @@ async fn check(archive: &str) {
     }
 }
 
-#[tokio::test]
-#[ignore = "long tier"]
-async fn clusters_of_f76ca40_keep_their_outboxes_and_topics() {
-    for archive in ["f76ca40/quorum.tar.gz", "f76ca40/chain.tar.gz"] {
-        tokio::time::timeout(WAIT_TIMEOUT, check(archive)).await.unwrap();
-    }
-}
+archive_tests!(data_of_f76ca40, "f76ca40", awaited(check), long, long);

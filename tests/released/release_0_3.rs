@@ -4,12 +4,7 @@
 //! The quorums have slot placement and a changed ring, and the chains have SHA-1 placement. All nodes
 //! were restarted after the first half of the writes, and killed after the second.
 
-use crate::{
-    Cluster,
-    support::{RespConnection, WAIT_TIMEOUT},
-};
-use serde::{Deserialize, Serialize};
-use simpledynamo::{Cx, Handle, entity};
+use crate::{Cluster, counter::Counter, support::RespConnection};
 
 const KEYS_PER_TYPE: u64 = 40;
 const YEAR_2100: u64 = 4_102_444_800_000;
@@ -53,25 +48,11 @@ fn check_archive(archive: &str) {
 
 archive_tests!(data_of_29c86ae, "29c86ae", check_archive, long, long);
 
-#[derive(Default, Serialize, Deserialize)]
-struct Counter(u64);
-#[derive(Serialize, Deserialize)]
-struct Add(u64);
-
-impl Handle<Add> for Counter {
-    type Reply = u64;
-    fn handle(&mut self, Add(n): Add, _: &mut Cx<Self>) -> u64 {
-        self.0 += n;
-        self.0
-    }
-}
-
-entity!(Counter as "counter": Add);
-
-#[tokio::test]
-async fn an_entity_of_29c86ae_keeps_its_state() {
+#[test]
+fn an_entity_of_29c86ae_keeps_its_state() {
     let cluster = Cluster::unpack("29c86ae/chain.tar.gz");
-    let nodes = cluster.join(|it| it.with::<Counter>());
-    let visits = nodes[0].get::<Counter>("visits").within(WAIT_TIMEOUT);
-    assert_eq!(visits.ask(Add(1)).await.unwrap(), KEYS_PER_TYPE + 1);
+    let _nodes = cluster.join(|it| it.with::<Counter>());
+    cluster.nodes.wait_in_sync();
+    let visits = cluster.clients()[0].ask("DYNAMO CALL counter/visits Add 1");
+    assert_eq!(visits, (KEYS_PER_TYPE + 1).to_string());
 }

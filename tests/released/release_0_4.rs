@@ -6,8 +6,8 @@
 //! writes, and killed after the second.
 
 use crate::{
-    Cluster, is_child_process,
-    support::{RespConnection, WAIT_TIMEOUT, runtime},
+    Cluster, awaited, isolated,
+    support::{RespConnection, WAIT_TIMEOUT},
 };
 use serde::{Deserialize, Serialize};
 use simpledynamo::{Cx, Handle, Topic, entity};
@@ -119,14 +119,4 @@ async fn check_room(archive: &str) {
     }
 }
 
-#[test]
-#[ignore = "long tier"]
-fn an_entity_and_a_topic_of_34bfe47_continue() {
-    if !is_child_process() {
-        return;
-    }
-    for archive in ["34bfe47/quorum.tar.gz", "34bfe47/chain.tar.gz"] {
-        let check = async { tokio::time::timeout(WAIT_TIMEOUT, check_room(archive)).await };
-        runtime().block_on(check).unwrap();
-    }
-}
+archive_tests!(entities_of_34bfe47, "34bfe47", isolated(awaited(check_room)), long, long);

@@ -6,9 +6,8 @@
 //! type, so that sales 4 and 5 wait in the topic, and were killed.
 
 use crate::{
-    Cluster, is_child_process,
+    Cluster, awaited, isolated,
     shop::{Bill, Billing, Invoices, Revenue, SALES},
-    support::{WAIT_TIMEOUT, runtime},
 };
 
 async fn check_shop(archive: &str) {
@@ -41,11 +40,4 @@ async fn check_shop(archive: &str) {
     assert!(!later.is_empty() && later.iter().all(|token| token > stored), "{tokens:?}");
 }
 
-fn check(archive: &str) {
-    if is_child_process() {
-        let check = async { tokio::time::timeout(WAIT_TIMEOUT, check_shop(archive)).await };
-        runtime().block_on(check).unwrap();
-    }
-}
-
-archive_tests!(data_of_1c606e4, "1c606e4", check, quick, quick);
+archive_tests!(data_of_1c606e4, "1c606e4", isolated(awaited(check_shop)), quick, quick);

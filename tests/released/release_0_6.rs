@@ -10,9 +10,9 @@
 //!    The nodes were then killed. Four deposits, two answers and four jobs of each shop wait.
 
 use crate::{
-    Cluster, is_child_process,
+    Cluster, awaited, isolated,
     market::{Bank, Event, Journal, Sell, Shop, Turnstile, ship},
-    support::{RespConnection, WAIT_TIMEOUT, runtime, until},
+    support::{RespConnection, until},
 };
 use simpledynamo::Ring;
 use std::collections::BTreeSet;
@@ -125,11 +125,4 @@ async fn check_market(archive: &str) {
     assert_eq!(client.ask("HLEN @entities/dead-letters"), ":0");
 }
 
-fn check(archive: &str) {
-    if is_child_process() {
-        let check = async { tokio::time::timeout(WAIT_TIMEOUT, check_market(archive)).await };
-        runtime().block_on(check).unwrap();
-    }
-}
-
-archive_tests!(data_of_fb8c22a, "fb8c22a", check, quick, quick);
+archive_tests!(data_of_fb8c22a, "fb8c22a", isolated(awaited(check_market)), quick, quick);

@@ -16,7 +16,7 @@
 //! These tests use only the documented interface, so that they outlast changes of the stored form.
 
 use crate::{
-    Cluster, is_child_process,
+    Cluster, isolated,
     office::{
         DECLINED, DOOMED, Desk, FAILING, NEWS, Note, Notes, RUNNING, Task, UNTYPED, Vault, WAITING,
         YEAR,
@@ -396,9 +396,6 @@ impl Group<'_> {
 }
 
 fn check_directories(archive: &str) {
-    if !is_child_process() {
-        return;
-    }
     let mut office = Office::start(Cluster::unpack(archive));
     office.group("live").check_stored();
     office.group("paused").check_stored();
@@ -416,12 +413,9 @@ fn check_directories(archive: &str) {
     nodes.until("status", |text| !text.contains(PAUSE_WARNING));
 }
 
-archive_tests!(data_of_89226b3, "89226b3", check_directories, quick, long);
+archive_tests!(data_of_89226b3, "89226b3", isolated(check_directories), quick, long);
 
 fn check_backup(archive: &str) {
-    if !is_child_process() {
-        return;
-    }
     let cluster = Cluster::unpack(archive);
     std::fs::remove_dir_all(cluster.nodes.path("data")).unwrap();
     let mut office = Office::start(cluster);
@@ -432,4 +426,4 @@ fn check_backup(archive: &str) {
     office.group("live").finish();
 }
 
-archive_tests!(backups_of_89226b3, "89226b3", check_backup, long, long);
+archive_tests!(backups_of_89226b3, "89226b3", isolated(check_backup), long, long);

@@ -11,6 +11,31 @@ pub(crate) use self::{nodes::*, process::*, resp::*, wait::*};
 use simpledynamo::processes::launcher::Port;
 use std::{cell::RefCell, time::Duration};
 
+/// Defines the tests `NAME::quorums` and `NAME::chains`, which call `check` with that value of
+/// `replication`. The last two arguments are their tiers.
+#[allow(unused_macros, reason = "each test executable uses a part")]
+macro_rules! strategy_tests {
+    (@quick $test:ident, $replication:literal $(, $attribute:meta)?) => {
+        #[test]
+        $(#[$attribute])?
+        fn $test() {
+            CHECK($replication);
+        }
+    };
+    (@long $test:ident, $replication:literal) => {
+        $crate::support::strategy_tests!(@quick $test, $replication, ignore = "long tier");
+    };
+    ($name:ident, $check:expr, $quorums:ident, $chains:ident) => {
+        mod $name {
+            use super::*;
+            const CHECK: fn(&str) = $check;
+            $crate::support::strategy_tests!(@$quorums quorums, "quorum");
+            $crate::support::strategy_tests!(@$chains chains, "chain");
+        }
+    };
+}
+pub(crate) use strategy_tests;
+
 /// A `cluster.toml` line whose deadline outlasts any stall, for tests that are not about timeouts.
 pub(crate) const LONG_DEADLINE: &str = "deadline = \"60s\"\n";
 
