@@ -10,7 +10,7 @@ export PROPTEST_RNG_SEED=$seed
 
 # The parts that only `.ci/run --all` runs.
 # shellcheck disable=SC2034 # .ci/run reads it
-trials=(full controls doc msrv release install containers hosts differential backup follow flow alerts page failover
+trials=(seeds full controls doc msrv release install containers hosts differential backup follow flow alerts page failover
     messenger features cross portable image bench fuzz actors tutorial package advisories swarm
     snapshots workloads damage lifecycle kubernetes migration advice torture dist ring hostile libraries workers
     upgrade soak)
@@ -228,7 +228,7 @@ part_release() {
     if is_committed; then tests/external/install/build; else cargo build --release; fi
 }
 
-# the swarm on 200 seeds of this commit, and on 10 of them twice
+# with --all: the swarm on 200 seeds of this commit, and on 10 of them twice
 part_seeds() {
     with_test_binary swarm "$seed" 200
     with_test_binary dynamo simulate --from "$seed" --seeds 5 --check-determinism

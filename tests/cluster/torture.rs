@@ -113,7 +113,7 @@ strategy_tests!(every_fault_is_linearizable, |it| torture(it, "sha1", "0"), long
 
 #[test]
 #[ignore = "long tier"]
-fn shards_and_slots_every_fault_is_linearizable() {
+fn shards_and_slots_under_every_kind_of_fault_stay_linearizable() {
     torture("quorum", "slots", "2");
 }
 

@@ -272,11 +272,10 @@ fn run_case(seed: u64, totals: &mut Totals) -> Result<(), Failure> {
     t.until_pages_settle()?;
     totals.undecided += usize::from(!report.undecided.is_empty());
     totals.forwarded += t.traffic_by_type().get("Deliver").map_or(0, |(count, _)| *count);
-    let keyed = t.ids().into_iter().filter_map(|node| t.stored(node, &key(1)));
-    totals.paged_keys += keyed
-        .take(1)
-        .filter(|it| matches!(it.datum, simpledynamo_data::value::Datum::Paged { .. }))
-        .count();
+    let keyed = t.ids().into_iter().find_map(|node| t.stored(node, &key(1)));
+    let keyed =
+        keyed.and_then(|it| simpledynamo_data::types::StoredEntity::without_tables(&it.datum));
+    totals.paged_keys += usize::from(keyed.is_some_and(|it| !it.idempotency_tables.is_empty()));
     Ok(())
 }
 
