@@ -341,12 +341,12 @@ async fn verdicts_reach_the_client_and_a_half_done_command_is_unknown() {
     client.expect("GET a", "$-1\r\n").await;
     // These names need two transactions, of which the first succeeds.
     let names = Vec::from_iter((0..1_100).map(|number| format!("{number:04000}")));
-    let keys = ["a"].into_iter().chain(names.iter().map(String::as_str)).chain(["no"]);
+    let keys = names.iter().map(String::as_str).chain(["no"]);
     let pairs = keys.flat_map(|key| [key.as_bytes(), b"1"]);
     client.send(super::request(&Vec::from_iter([&b"MSET"[..]].into_iter().chain(pairs)))).await;
     let reply = client.reply().await;
-    assert!(reply.starts_with("-UNKNOWN") && reply.contains("all of the 1102 keys"), "{reply}");
-    client.expect("GET a", "$1\r\n1\r\n").await;
+    assert!(reply.starts_with("-UNKNOWN") && reply.contains("all of the 1101 keys"), "{reply}");
+    client.expect(&format!("GET {}", names[0]), "$1\r\n1\r\n").await;
 }
 
 #[actix::test]
