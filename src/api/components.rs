@@ -40,7 +40,8 @@ macro_rules! registration_methods {
         ///
         /// A job is retried, at any node that has registered it, until the function returns `Ok` or
         /// a [permanent](crate::JobError::permanent) error, or its
-        /// [`RetryPolicy`](crate::RetryPolicy) ends it. A node's job functions share one thread.
+        /// [`RetryPolicy`](crate::RetryPolicy) ends it. The function shares a thread with others,
+        /// and so must not block.
         $(#[$attribute])*
         pub fn worker<I, O, F, D>(self, job: simpledynamo_actors::entity::Job<I, O>, function: F) -> Self
         where
@@ -51,6 +52,22 @@ macro_rules! registration_methods {
         {
             let name = simpledynamo_data::entity::jobs::stored_name(job.name());
             self.change(|all| all.jobs.add(name, function))
+        }
+
+        /// Like [`worker`](Self::worker), for a function that computes or blocks. Each try has its
+        /// own thread, and a node runs by default one for each core.
+        ///
+        /// Such a try cannot be dropped, so a long one should check
+        /// [`JobCx::is_cancelled`](crate::JobCx::is_cancelled). A simulation calls it on its only thread.
+        $(#[$attribute])*
+        pub fn blocking_worker<I, O, F>(self, job: simpledynamo_actors::entity::Job<I, O>, function: F) -> Self
+        where
+            I: serde::de::DeserializeOwned,
+            O: serde::Serialize + serde::de::DeserializeOwned,
+            F: Fn(I, $crate::api::JobCx) -> Result<O, $crate::api::JobError> + Send + Sync + 'static,
+        {
+            let name = simpledynamo_data::entity::jobs::stored_name(job.name());
+            self.change(|all| all.jobs.add_blocking(name, function))
         }
 
         /// Like [`worker`](Self::worker), for the jobs without an answer that
@@ -76,7 +93,8 @@ macro_rules! registration_methods {
             self.change(|all| all.jobs.set_policy(name, policy))
         }
 
-        /// Sets how many jobs named `name` a node runs at a time, by default 64.
+        /// Sets how many jobs named `name` a node runs at a time, by default 64, or one for each
+        /// core if they [block](Self::blocking_worker).
         $(#[$attribute])*
         pub fn concurrency(self, name: &str, jobs: usize) -> Self {
             self.change(|all| all.jobs.set_concurrency(name, jobs))

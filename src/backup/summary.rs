@@ -86,14 +86,16 @@ impl FileSummary {
         }
     }
 
-    /// Removes from an entry the traces of an import or restore that ran during the backup. Returns
+    /// Removes from an entry the traces of the tries, import or restore that ran during the backup. Returns
     /// `None` for the key in which that command has recorded its progress.
     pub(crate) fn normalize(&self, mut entry: FileEntry) -> Result<Option<FileEntry>, String> {
         if is_restore_key(&entry) {
             return Ok(None);
         }
         if let KeyData::Entity(entity) = &mut entry.content {
-            Rc::make_mut(entity).is_paused = false;
+            let entity = Rc::make_mut(entity);
+            entity.is_paused = false;
+            entity.release_tries();
         }
         match self.import {
             Some(import) => import.finish(entry),

@@ -111,7 +111,8 @@ fn print(key: &str, report: &EntityReport) -> io::Result<()> {
     })?;
     print_list("open job", &report.jobs, |it| {
         let input = it.payload.as_ref().map(|it| format!(" {}", it.text)).unwrap_or_default();
-        let when = it.due.map(|at| format!(", {}", due(at, *now))).unwrap_or_default();
+        let running = it.node.map(|node| format!(", running at node {node}"));
+        let when = running.or(it.due.map(|at| format!(", {}", due(at, *now)))).unwrap_or_default();
         (format!("{}{input} as {}{when}", it.name, it.key), &it.tries)
     })?;
     warnings.iter().for_each(|warning| out::note(shown(warning)));

@@ -26,6 +26,8 @@ type NamedCondition = (String, Rc<dyn Fn(&Entities) -> bool>);
 
 /// A span keeps at least this many characters of an error.
 const REPORTED_CHARS: usize = 120;
+/// A report lists this many messages and jobs that have not ended.
+const LEFTOVERS_MAX: usize = 10;
 
 /// Whether `error` is the text of this refusal, which may have been cut.
 fn reports(error: &str, refusal: &Refusal) -> bool {
@@ -43,6 +45,8 @@ pub(super) struct Checks {
     pub(super) allows_dead_letters: bool,
     /// The work that waited for a program at the end of the run.
     pub(super) awaited: Vec<String>,
+    /// The messages and jobs that have not ended within the time limit.
+    pub(super) leftovers: Vec<String>,
 }
 
 /// Why a run has failed.
@@ -132,8 +136,14 @@ impl Checks {
                 &span.reason,
             ));
         }
-        if !self.awaited.is_empty() {
+        if !self.awaited.is_empty() && !self.allows_dead_letters {
             return Err(RunFinding::new("work waits for another program", self.awaited.join("\n")));
+        }
+        if !self.leftovers.is_empty() {
+            let listed =
+                Vec::from_iter(self.leftovers.iter().take(LEFTOVERS_MAX).cloned()).join("\n");
+            let detail = format!("{listed}\nIf it only needs more time, raise `time_limit`.");
+            return Err(RunFinding::new("work is left at the end", detail));
         }
         if let Some(run) = entities.stuck_run().filter(|_| has_ended && !self.allows_dead_letters) {
             return Err(RunFinding::new("a run is stuck", run));

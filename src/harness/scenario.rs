@@ -287,8 +287,13 @@ impl Scenario {
     pub(super) fn settle(&mut self) -> Result<(), RunFinding> {
         self.sim.heal_and_settle()?;
         self.sim.settle_entities(self.time_limit)?;
-        if !self.checks.allows_dead_letters {
-            self.checks.awaited = self.sim.awaited_work()?;
+        let has_leftovers = self.sim.has_leftovers();
+        if self.checks.allows_dead_letters && !has_leftovers {
+            return Ok(());
+        }
+        self.checks.awaited = self.sim.awaited_work()?;
+        if has_leftovers && self.checks.awaited.is_empty() {
+            self.checks.leftovers = self.sim.finish_leftovers(self.time_limit)?;
         }
         Ok(())
     }

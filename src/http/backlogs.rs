@@ -32,6 +32,8 @@ pub(crate) struct JobFigures {
     /// The running tries that take unusually long.
     pub overdue: u64,
     pub longest_try_millis: u64,
+    /// The job threads that these jobs block.
+    pub blocked_threads: u64,
     /// The tries that have ended since the start of their nodes.
     pub succeeded: u64,
     pub failed: u64,
@@ -49,6 +51,7 @@ pub(super) fn job_figures(
             failing: tries.failing(now),
             overdue: tries.ages(now).filter(|age| *age > tries.overdue_after()).count() as u64,
             longest_try_millis: tries.ages(now).max().unwrap_or(0),
+            blocked_threads: tries.blocked_threads,
             succeeded: tries.succeeded,
             failed: tries.failed,
             ..JobFigures::default()
@@ -134,7 +137,13 @@ impl Backlogs {
             )
         }));
         for (name, jobs) in self.jobs.iter().filter(|(name, _)| !missing.contains(name.as_str())) {
-            if jobs.overdue > 0 {
+            if jobs.blocked_threads > 0 {
+                warnings.push(format!(
+                    "jobs named {name:?} block {}, which delays other jobs; register their \
+                     function with `blocking_worker`",
+                    plural(jobs.blocked_threads, "job thread")
+                ));
+            } else if jobs.overdue > 0 {
                 warnings.push(format!(
                     "jobs named {name:?} run unusually long: {} for up to {} s; check the service \
                      that they call, or set a time-out with `retry`",
@@ -172,6 +181,7 @@ impl JobFigures {
             failing: self.failing.saturating_add(other.failing),
             overdue: self.overdue.saturating_add(other.overdue),
             longest_try_millis: self.longest_try_millis.max(other.longest_try_millis),
+            blocked_threads: self.blocked_threads.saturating_add(other.blocked_threads),
             succeeded: self.succeeded.saturating_add(other.succeeded),
             failed: self.failed.saturating_add(other.failed),
         };

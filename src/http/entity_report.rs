@@ -12,7 +12,7 @@ use simpledynamo_data::{
         jobs::{self, JobRequest},
         names,
     },
-    types::entity::{DeliveryState, OpenJob, StoredEntity, StoredJob},
+    types::entity::{Claim, DeliveryState, OpenJob, StoredEntity, StoredJob},
 };
 
 const STATE_BYTES_MAX: usize = 64 * 1024;
@@ -115,10 +115,13 @@ pub(crate) struct JobReport {
     /// The whole key.
     #[serde(skip)]
     pub(super) stored_key: Bytes,
-    /// `None`, like `due`, if the job is still in the outbox or cannot be read.
+    /// `None` if the job is still in the outbox or cannot be read.
     pub(crate) payload: Option<Payload>,
-    /// The time of the next try. For a running job, that is the end of its lease.
+    /// The time of the next try, if the job waits for one.
     pub(crate) due: Option<u64>,
+    /// The node at which its try runs.
+    #[serde(default)]
+    pub(crate) node: Option<u32>,
     #[serde(flatten)]
     pub(crate) tries: Tries,
 }
@@ -197,14 +200,20 @@ impl SubscriptionReport {
 }
 
 impl JobReport {
-    fn of(open: &OpenJob) -> JobReport {
+    fn of(open: &OpenJob, claims: &[Claim]) -> JobReport {
+        let claim = claims.iter().find(|claim| claim.key == open.key);
+        let tries = claim.map_or(Tries::of(open.delivery), |claim| Tries {
+            tries: 1,
+            ..Tries::of(claim.delivery)
+        });
         JobReport {
             name: job_name(&open.key).unwrap_or_default(),
             key: name(&open.key),
             stored_key: open.key.clone(),
-            payload: None,
+            payload: claim.map(|claim| Payload::of_value(&claim.input, PAYLOAD_BYTES_MAX)),
             due: None,
-            tries: Tries::of(open.delivery),
+            node: claim.map(|claim| claim.terms.id.node),
+            tries,
         }
     }
 
@@ -213,7 +222,9 @@ impl JobReport {
         let Some(job) = StoredJob::of(&stored) else { return };
         let error = clipped(&String::from_utf8_lossy(&job.last_error), PAYLOAD_BYTES_MAX);
         self.payload = Some(Payload::of_value(&job.input, PAYLOAD_BYTES_MAX));
-        self.due = Some(job.leased_until);
+        self.due = job.due();
+        let lease = job.progress.leases.iter().find(|lease| !lease.is_revoked);
+        self.node = lease.map(|lease| lease.terms.id.node);
         self.tries = Tries {
             tries: job.tries,
             last_error: Some(error).filter(|it| !it.is_empty()),
@@ -258,7 +269,11 @@ impl EntityReport {
                 |it| it.delivery.failures > 0,
                 SubscriptionReport::of,
             ),
-            jobs: Listed::of(entity.open_jobs.iter().collect(), |_| false, JobReport::of),
+            jobs: Listed::of(
+                entity.open_jobs.iter().collect(),
+                |_| false,
+                |open| JobReport::of(open, &entity.claims),
+            ),
             warnings: Vec::new(),
         }
     }

@@ -35,6 +35,9 @@ mod fixtures;
 mod idempotency;
 mod inspection;
 mod isolation;
+mod job_scenes;
+mod job_threads;
+mod jobs;
 mod large_ring;
 mod long_runs;
 #[path = "../../actors/tests/fixtures/mailbox.rs"]

@@ -337,6 +337,8 @@ fn failing_jobs_become_dead_letters_and_can_be_retried() {
         runtime().block_on(entity.ask(Do::Job(Work::Recurse))).is_ok()
     });
     t.until("the job is a dead letter", |t| t.dead_letters_with("crashed a node") == 1);
+    t.until("its node restarts", |t| t.starts() > IDS.len());
+    assert_eq!(t.logs().matches(": restarting").count(), 1, "{}", t.logs());
 }
 
 #[test]

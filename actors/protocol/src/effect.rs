@@ -3,7 +3,7 @@
 use crate::{
     message::Message,
     record::{
-        Key, Record,
+        Key, Record, Value,
         ballot::{Ballot, Stamp},
         dedup::OpId,
     },
@@ -63,6 +63,9 @@ pub enum Effect {
     },
     /// Reports keys that have expired in a chosen write of this node.
     Expired(Expirations),
+    /// Reports the header of an entity with claimed jobs, in a record that this node has got chosen.
+    /// A claim may be reported several times, or never.
+    Claimed(Key, Value),
     /// An event for tracing and metrics. Ignoring it does not affect the protocol.
     Note(Note),
 }

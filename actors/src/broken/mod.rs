@@ -274,9 +274,34 @@ rules! {
     SurveyWaitLimited,
     /// A long stall of a recovery fails its waiters only during an outage. Disabled: it always does.
     SlowRecoveryAwaited,
+    /// The holder of a claim is reminded of it. Disabled: it starts only those of its own rounds.
+    HoldersReminded,
+    /// A lease names its try. Disabled: it is a time of the worker's wall clock.
+    LeaseNamesTry,
+    /// A lease ends when its holder is silent or has restarted. Disabled: only after ten seconds.
+    LeaseEndsWithHolder,
+    /// A holder must be silent for half a second. Disabled: a suspicion is enough.
+    AbsenceLasts,
+    /// A job's lease ends early only once. Disabled: with each of its holders.
+    EarlyReleaseOnce,
+    /// A job's answer waits for its running tries. Disabled: their leases are removed at once.
+    AnswerAwaitsTries,
+    /// A job stores its result before it answers. Disabled: it only answers.
+    ResultStoredFirst,
 }
 
 impl Rule {
+    /// The rules whose controls need a job worker, and so are in the package `simpledynamo`.
+    pub const OF_JOBS: [Rule; 7] = [
+        Rule::HoldersReminded,
+        Rule::LeaseNamesTry,
+        Rule::LeaseEndsWithHolder,
+        Rule::AbsenceLasts,
+        Rule::EarlyReleaseOnce,
+        Rule::AnswerAwaitsTries,
+        Rule::ResultStoredFirst,
+    ];
+
     /// Returns the replication strategies that depend on the rule.
     #[must_use]
     pub fn strategies(self) -> &'static [Replication] {
@@ -365,6 +390,13 @@ impl Rule {
             | Rule::UnansweredIsSuspect
             | Rule::AnyNodeRuns
             | Rule::TicketRunsOnce
+            | Rule::HoldersReminded
+            | Rule::LeaseNamesTry
+            | Rule::LeaseEndsWithHolder
+            | Rule::AbsenceLasts
+            | Rule::EarlyReleaseOnce
+            | Rule::AnswerAwaitsTries
+            | Rule::ResultStoredFirst
             | Rule::LivesCompared => &[Replication::Quorum, Replication::Chain],
             Rule::TailConfirms
             | Rule::RegisterDecides
@@ -395,7 +427,9 @@ pub(super) fn disable(rule: Option<Rule>) {
     BROKEN.set(rule);
 }
 
+/// Whether a control has disabled the rule. Always false without the feature `broken-rules`.
 #[inline]
-pub(crate) fn is_broken(rule: Rule) -> bool {
+#[must_use]
+pub fn is_broken(rule: Rule) -> bool {
     cfg!(feature = "broken-rules") && BROKEN.get() == Some(rule)
 }

@@ -196,7 +196,7 @@ impl Coordinator {
     /// Executes the effects of the state machine. `cause` is the message that led to them.
     fn apply_effects(&mut self, cause: Cause) {
         let CoordinatorDeps { node, router, replica, bridge, recorder, .. } = &*self.deps;
-        let NodeContext { me, metrics, expirations, .. } = node;
+        let NodeContext { me, metrics, expirations, claims, .. } = node;
         let (from, epoch) = (*me, self.since);
         let mut cause = Cause { keep: self.requests.keeps(cause), ..cause };
         for effect in self.effects.drain(..) {
@@ -228,6 +228,7 @@ impl Coordinator {
                 }
                 Effect::Begin { key, above } => replica.begin(key, above, epoch, cause),
                 Effect::Expired(keys) => expirations.report(keys),
+                Effect::Claimed(entity, header) => claims.report(&entity, &header),
                 // Only chain replication emits this effect.
                 Effect::List { .. } => {}
                 Effect::Note(note) => {

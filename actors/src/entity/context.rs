@@ -232,8 +232,8 @@ impl<E: Entity> Cx<E> {
         id
     }
 
-    /// Cancels a job of this entity: it gets no further try, but a running one is not interrupted.
-    /// The job still answers once, with its failure or with a result that was on its way.
+    /// Cancels a job of this entity: it gets no further try, and a running one is told to end. The
+    /// job still answers once, after that try: with its result, or else as cancelled.
     pub fn cancel_job(&mut self, job: &JobId) {
         let owner = jobs::names(job.0.as_bytes()).map(|(_, id)| jobs::sender(id));
         if owner.and_then(|key| entity::names(key.as_bytes())) != Some((E::NAME, &self.key)) {

@@ -124,8 +124,7 @@ impl JobFailure {
         JobFailure { kind, reason: reason.into(), tries }
     }
 
-    /// Whether a try has begun, and so may have had its side effect. After a cancellation, that try
-    /// may still be running.
+    /// Whether a try has begun, and so may have had its side effect.
     #[must_use]
     pub fn may_have_run(&self) -> bool {
         self.tries > 0

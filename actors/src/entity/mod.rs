@@ -49,6 +49,8 @@ mod encoding;
 mod invoke;
 mod job;
 #[doc(hidden)]
+pub mod lease_reminder;
+#[doc(hidden)]
 pub mod message_types;
 pub(crate) mod outbox;
 #[doc(hidden)]

@@ -1,5 +1,5 @@
 //! Outbox: delivers entities' outgoing messages and the topics to which they subscribe, fires their
-//! timers, and offers their jobs to workers.
+//! timers, offers their jobs to workers, and ends the leases of absent workers.
 //!
 //! The entity's first unsuspected replica does this work. Each later replica waits longer, so it
 //! acts only if the earlier ones are down or slow. Two nodes acting together
@@ -13,6 +13,8 @@ mod deliveries;
 mod due_queue;
 mod forwarding;
 mod lags;
+mod lease_table;
+mod leases;
 mod offers;
 mod replicas;
 mod reports;
@@ -29,7 +31,10 @@ pub(crate) use replicas::Replicas;
 
 use crate::{
     broken::{Rule, is_broken},
-    common::{clock::Clock, log_limit::LogLimiter, metrics::Metrics, peer_status::PeerStatuses},
+    common::{
+        claim_feed::ClaimFeed, clock::Clock, log_limit::LogLimiter, metrics::Metrics,
+        peer_status::PeerStatuses,
+    },
     execution::Executor,
     flow::SpanLog,
     messages::{DelegationRequest, FromNode, LocalGet},
@@ -44,7 +49,7 @@ use bytes::Bytes;
 use declined::DeclinedWork;
 use deliveries::RunningDeliveries;
 use due_queue::DueWork;
-use futures::future::join4;
+use futures::future::join5;
 use offers::{JobOffer, JobOffers};
 use simpledynamo_data::{
     entity::{self, Decline, DueParts, EntityTypes, heads, jobs},
@@ -78,6 +83,8 @@ const STARVED_AFTER: WallMillis = 1_000;
 
 pub(crate) struct Outbox {
     pub(crate) me: NodeId,
+    pub(crate) incarnation: u64,
+    pub(crate) claims: ClaimFeed,
     pub(crate) replicas: Replicas,
     pub(crate) store: Recipient<LocalGet>,
     pub(crate) clock: Clock,
@@ -120,7 +127,10 @@ impl Outbox {
         let serve_peers = outbox.clone().serve_peers(inbox);
         let serve_executors = outbox.clone().serve_executors(delegations);
         let serve_due_entities = outbox.clone().serve_due_entities();
-        join4(serve_due_entities, outbox.serve_subscriptions(), serve_peers, serve_executors).await;
+        let serve_leases = outbox.clone().serve_leases();
+        let serve_subscriptions = outbox.serve_subscriptions();
+        join5(serve_due_entities, serve_subscriptions, serve_peers, serve_executors, serve_leases)
+            .await;
     }
 
     async fn serve_due_entities(self: Rc<Self>) {

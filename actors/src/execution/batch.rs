@@ -8,7 +8,7 @@ use crate::{
 use bytes::Bytes;
 use simpledynamo_data::{
     frame::Frame,
-    operation::{Command, Condition, Expiry},
+    operation::{Command, Condition, Context, Expiry},
     value::{Key, database::Database},
 };
 use simpledynamo_protocol::{
@@ -89,11 +89,13 @@ impl Executor {
             Body::SetAll(_, values) => TxnBody::SetAll(values.to_vec()),
             Body::DeleteAll(_) => TxnBody::DeleteAll,
         };
+        let context = self.caller.context();
+        let entities = context.entities.with_claimer(self.node.deps.claimer);
         TxnRequest {
             body,
             database: command.database(),
             keys: command.keys().to_vec(),
-            context: self.node.with_paging(self.caller.context()),
+            context: self.node.with_paging(Context { entities, ..context }),
             seed: self.node.random(),
             groups: self.node.groups.clone(),
         }

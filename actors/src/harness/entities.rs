@@ -9,7 +9,9 @@ use crate::{
 use bytes::Bytes;
 use simpledynamo_data::{
     commands::execution::Execution,
-    entity::{self, DEAD_LETTERS, DeadLetter, EntitySnapshot, EntityType, EntityTypes, jobs},
+    entity::{
+        self, DEAD_LETTERS, DeadLetter, EntitySnapshot, EntityType, EntityTypes, jobs, leases,
+    },
     frame::Frame,
     types::{
         LiveKey, StoredEntity,
@@ -33,11 +35,9 @@ use std::{
     time::Duration,
 };
 
-const POLL_INTERVAL: Duration = ms(100);
+pub(super) const POLL_INTERVAL: Duration = ms(100);
 /// Idle time is skipped if the next timer is at least this far away, in milliseconds.
-const SKIP_MIN: WallMillis = 500;
-/// A job that is due within this many milliseconds may be running, and must keep its lease.
-const JOB_LEASE: WallMillis = 10_000;
+pub(super) const SKIP_MIN: WallMillis = 500;
 
 impl World {
     /// Declares the entity types of the program's new version, before any node runs it.
@@ -159,10 +159,15 @@ impl World {
         self.idle_time().is_some()
     }
 
-    /// For how many milliseconds no message, timer or job is due. `None` if none is left.
-    fn idle_time(&self) -> Option<WallMillis> {
+    /// The time of the wall clock that is furthest ahead.
+    pub(super) fn latest_wall(&self) -> WallMillis {
         let skews = self.nodes.values().map(|node| node.skew.load(Ordering::Relaxed));
-        let wall = (WALL_START + self.now() / 1_000).saturating_add_signed(skews.max()?);
+        (WALL_START + self.now() / 1_000).saturating_add_signed(skews.max().unwrap_or(0))
+    }
+
+    /// For how many milliseconds no message, timer or job is due or runs. `None` if none is left.
+    fn idle_time(&self) -> Option<WallMillis> {
+        let wall = self.latest_wall();
         let rows = self.remaining().flat_map(|node| node.disk.rows());
         let idle = rows.filter_map(|(key, record)| {
             if let Datum::Locked(locked) = &record.datum
@@ -170,14 +175,18 @@ impl World {
             {
                 return Some(0);
             }
-            if self.has_backlog(&record.datum) {
+            if self.has_backlog(&record.datum) || has_running_try(&key, &record.datum) {
                 return Some(0);
             }
-            let lease = if jobs::is_job(&key) { JOB_LEASE } else { 0 };
-            Some(super::subscriptions::due_at(&record.datum)?.saturating_sub(wall + lease))
+            Some(super::subscriptions::due_at(&record.datum)?.saturating_sub(wall))
         });
         idle.min()
     }
+}
+
+/// Whether an entity has a claim, or a job awaits the end of a try.
+fn has_running_try(key: &Key, stored: &Datum) -> bool {
+    leases::header_of(stored).is_some() && (!jobs::is_job(key) || stored.due_at().is_none())
 }
 
 /// Prefers the new version of each type and message, which also reads the values of the old one.

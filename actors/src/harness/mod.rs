@@ -48,6 +48,7 @@ mod entities;
 pub mod events;
 mod execution;
 mod invariants;
+mod leftovers;
 mod link_faults;
 mod message_faults;
 mod message_log;

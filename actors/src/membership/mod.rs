@@ -350,7 +350,6 @@ impl Actor for Membership {
     fn started(&mut self, ctx: &mut Context<Self>) {
         let is_voter = {
             let identity = self.identity();
-            self.exchange.peers().allow(identity.data_format().max(self.ring.map().data_format));
             identity.is_member() && identity.learner().is_none()
         };
         // A single-node cluster has no peer status to wait for.

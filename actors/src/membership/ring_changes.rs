@@ -32,7 +32,7 @@ impl Membership {
         }
         let (me, ring) = (self.settings.me, self.ring.clone());
         self.deps.bridge.add_peers(&ring);
-        self.exchange.peers().allow(ring.map().data_format);
+        self.allow_data_format();
         // The first replica of a range may have changed, and with it the turn to deliver.
         self.deps.due.wake();
         for node in old.nodes().filter(|node| ring.node(*node).is_none()) {

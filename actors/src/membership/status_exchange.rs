@@ -12,7 +12,9 @@ use actix::{Context, Handler};
 use simpledynamo_protocol::{
     message::{
         RpcId,
-        status::{AskCondition, ClockOffset, Condition, DATA_FORMAT, ROUND_TRIP_MAX},
+        status::{
+            AskCondition, ClockOffset, Condition, DATA_FORMAT, JOB_LEASES_FORMAT, ROUND_TRIP_MAX,
+        },
     },
     node::mismatch::NodeLimits,
     ring::NodeId,
@@ -114,19 +116,23 @@ impl Membership {
         self.allow_data_format();
     }
 
-    /// Enables the newest data format that every peer can read. The result is durable, so it holds
-    /// even if a peer is down at the next start.
+    /// Enables the newest data format that every peer can read, or that the ring map has. The result
+    /// is durable, so it holds even if a peer is down at the next start.
     pub(super) fn allow_data_format(&mut self) {
         let peers = self.exchange.peers();
-        let version = peers.reported_format(self.peers());
+        let version = peers.reported_format(self.peers()).max(self.ring.map().data_format);
+        let version = version.max(self.identity().data_format());
         if peers.all_support(version) {
             return;
         }
         let noted = self.identity().allow_data_format(version);
-        match noted {
-            Ok(()) => self.exchange.peers().allow(version),
-            Err(error) => self.fatal.store(&error),
+        if let Err(error) = noted {
+            return self.fatal.store(&error);
         }
+        if version >= JOB_LEASES_FORMAT {
+            self.deps.node.claims.claimer().allow_leases();
+        }
+        peers.allow(version);
     }
 
     pub(super) fn send_status(&self, to: NodeId, poll: AskCondition) {

@@ -102,6 +102,8 @@ pub struct TransactionDeps {
     pub pages: Option<PageDeps>,
     /// The spans of messages to entities.
     pub spans: SpanLog,
+    /// The worker for which the jobs of handlers are claimed.
+    pub claimer: Option<&'static simpledynamo_data::entity::leases::ClaimerSlot>,
 }
 
 /// A node's access to the pages of large collections.

@@ -166,6 +166,7 @@ impl Node {
             deadline: self.state.settings.deadline,
             requests: self.state.settings.limits.requests,
             spans: self.recorder.spans().clone(),
+            claimer: Some(self.state.context.claims.claimer()),
             pages: Some(PageDeps {
                 store: self.state.pages.clone(),
                 fetch: self.addresses.pages.clone().recipient(),
@@ -267,6 +268,8 @@ impl Node {
             forwarded: RepeatedCalls::new(self.bridge.sender(), self.first_rpc(callers::OUTBOX)),
             delegation: Delegation::new(self.bridge.sender(), self.first_rpc(callers::DELEGATION)),
             waits: Default::default(),
+            incarnation: self.state.context.incarnation,
+            claims: self.state.context.claims.clone(),
             running: Default::default(),
         }
     }

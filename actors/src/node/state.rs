@@ -6,6 +6,7 @@ use crate::{
     bridge::{BridgeSender, PeerIdentity},
     common::{
         admission::{AdmissionControl, AdmissionSettings},
+        claim_feed::ClaimFeed,
         context::NodeContext,
         current_ring::CurrentRing,
         metrics::Metrics,
@@ -86,6 +87,8 @@ impl NodeState {
         let ring = CurrentRing::new(first_ring::load(&settings, &mut identity)?);
         settings.cluster_id = ring.get().map().birth;
         let me = settings.me;
+        let claims = ClaimFeed::new(me);
+        settings.entities = settings.entities.with_claimer(Some(claims.claimer()));
         let incarnation = identity.incarnation();
         let myself = PeerIdentity { id: me, store: identity.store(), incarnation };
         let is_voter = identity.is_member() && identity.learner().is_none();
@@ -139,6 +142,7 @@ impl NodeState {
                 admission,
                 peer_times,
                 expirations: Default::default(),
+                claims,
                 has_threads,
             },
             full_disks: FullDisks::new(me, Arc::new(space), peers.clone()),

@@ -17,6 +17,7 @@ pub(crate) mod change_feed;
 mod fence;
 mod handle;
 mod hold;
+pub(crate) mod lease_index;
 mod lister;
 mod listing;
 mod loader;

@@ -173,13 +173,19 @@ impl WatchNotifier {
 
     /// Offers a job to the worker of a node, or else of all nodes.
     pub(crate) fn offer_job(&self, key: &Key, me: NodeId, worker: Option<NodeId>) {
-        if worker.is_none_or(|worker| worker == me) {
-            self.notify_locally(key);
+        if let Some(worker) = worker {
+            return self.notify_node(written(key), me, worker);
         }
-        match worker {
-            Some(worker) if worker == me => {}
-            Some(worker) => self.send.do_send(SendToPeers(vec![worker], written(key).into())),
-            None => self.offer.do_send(OfferJob(key.clone())),
+        self.notify_locally(key);
+        self.offer.do_send(OfferJob(key.clone()));
+    }
+
+    pub(crate) fn notify_node(&self, news: News, me: NodeId, node: NodeId) {
+        if node == me {
+            // `Err`: there is no local subscriber.
+            let _ = self.notifications.send(news);
+        } else {
+            self.send.do_send(SendToPeers(vec![node], news.into()));
         }
     }
 

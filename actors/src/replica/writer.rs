@@ -32,6 +32,7 @@ use crate::storage::ListedRow;
 use crate::{
     common::{
         admission::AdmissionControl,
+        claim_feed::ClaimFeed,
         clock::Clock,
         context::NodeContext,
         current_ring::CurrentRing,
@@ -61,7 +62,7 @@ use simpledynamo_protocol::{
         self, AskCounts, AskDigests, Message, RangeCounts, Reason, RingEpoch, RpcId, callers,
     },
     node::headroom::Headroom,
-    record::{Key, Record, stamp_of},
+    record::{Key, Record, Value, stamp_of},
     register::{acceptor::VoterState, digest::Digests},
     ring::{
         NodeId, RangeId, Ring,
@@ -137,6 +138,7 @@ pub struct Writer {
     lister: Option<Lister>,
     scan_batches: ScanBatches,
     expirations: ExpirationFeed,
+    claims: ClaimFeed,
     pending_expiration: Option<PendingExpiration>,
     watched: WatchedKeys,
     feed: ChangeQueue,
@@ -146,6 +148,7 @@ pub struct Writer {
 #[derive(Default)]
 struct Batch {
     expirations: Expirations,
+    claims: Vec<(Key, Value)>,
     overlay: Overlay,
     effects: Effects,
     out: Vec<PendingAnswer>,
@@ -173,8 +176,9 @@ impl Writer {
         fatal: Fatal,
         deps: WriterDeps,
     ) -> Result<(Writer, Queue, Arc<Shared>), StoreError> {
-        let NodeContext { me, clock, ring: current, metrics, admission, expirations, .. } =
-            deps.node;
+        let NodeContext {
+            me, clock, ring: current, metrics, admission, expirations, claims, ..
+        } = deps.node;
         let ring = current.get();
         let digests = startup_scan::read(&*store, ring.clone(), &|listed: &ListedRow| {
             let row = &listed.row;
@@ -186,7 +190,7 @@ impl Writer {
                 Due::of((row.expires_at, row.deleted_at)),
             );
         })?;
-        deps.due.load_subscriptions(&*store)?;
+        deps.due.load_unread(&*store)?;
         let (queue, shared, receiver) =
             Queue::new(protocol.needs_time().then(|| clock.clone()), deps.queue_bytes);
         metrics.memory.add("writer_queue", deps.queue_bytes, &shared, |shared| {
@@ -220,6 +224,7 @@ impl Writer {
             lister: None,
             scan_batches: ScanBatches::default(),
             expirations,
+            claims,
             pending_expiration: None,
             watched: deps.watched,
             feed: deps.feed,
@@ -355,7 +360,7 @@ impl Writer {
     /// Commits the batch and sends its answers.
     fn settle(&mut self, replica: &Addr<Replica>) -> Result<(), StoreError> {
         self.commit()?;
-        self.report_expirations();
+        self.report_chosen();
         self.batch.overlay.clear();
         let reads = std::mem::take(&mut self.batch.reads);
         for PendingAnswer { to, message, origin, epoch } in reads {
@@ -566,6 +571,7 @@ impl Writer {
                     self.batch.reads.push(PendingAnswer { to, message: request, origin, epoch });
                 }
                 Effect::Expired(keys) => self.batch.expirations.extend(keys),
+                Effect::Claimed(entity, header) => self.batch.claims.push((entity, header)),
                 // Only a coordinator's state machine produces these effects, so the replica ignores
                 // them.
                 Effect::Begin { .. } | Effect::Note(_) => {}
@@ -584,8 +590,11 @@ impl Writer {
             .add(write, &self.store, |key, old, new| self.walks.replace(key, old, new))
     }
 
-    /// Reports the expirations of a committed batch.
-    fn report_expirations(&mut self) {
+    /// Reports the claims and the expirations of a committed batch.
+    fn report_chosen(&mut self) {
+        for (entity, header) in self.batch.claims.drain(..) {
+            self.claims.report(&entity, &header);
+        }
         self.expirations.report(self.batch.expirations.drain(..));
         let is_pending = self.expirations.is_draining() && self.protocol.awaits_expirations();
         self.pending_expiration = is_pending.then(|| self.expirations.pending());
@@ -633,7 +642,9 @@ impl Writer {
         }
         // The outbox reads an entity as soon as it is due, so reads must see the commit.
         for (key, old, new) in self.batch.overlay.changes() {
-            self.due.change(key, due_at(old), due_at(new), new.map(|record| &record.datum));
+            let stored = new.map(|record| &record.datum);
+            self.due.change(key, due_at(old), due_at(new), stored);
+            self.due.leases().change(key, old.map(|record| &record.datum), stored);
         }
         self.metrics.commit_operations.record(self.batch.operations);
         let is_voter =

@@ -109,6 +109,7 @@ pub(super) fn with_one_blocking_thread(test: impl AsyncFnOnce(Transactions)) {
         deadline: TIMEOUT,
         requests: 1,
         pages: None,
+        claimer: None,
         spans: Default::default(),
     };
     let node = NodeLinks {

@@ -26,9 +26,10 @@ const HEADING: &str = "# Written by this node at every start. Changed by hand it
 /// The prefix of the second line, which holds the CRC-32 of everything below that line.
 const CHECK: &str = "# check ";
 
-/// The directory format that this version writes, and the newest that it opens. A higher number
-/// would lock out the previous release.
+/// The directory format from a node's start on. A higher number would lock out the previous release.
 pub(super) const DIRECTORY_FORMAT: u32 = 12;
+/// The directory format once all nodes have this release, and the newest that it opens.
+pub(super) const DIRECTORY_FORMAT_MAX: u32 = 13;
 
 /// The limit on the bytes read from the file, far above what the largest cluster needs.
 const FILE_BYTES_MAX: u64 = 8 * 1024 * 1024;
@@ -370,12 +371,12 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<IdentityFile, StoreError>
     }
     let unreadable = |e: toml::de::Error| StoreError::corrupt(path, e.message());
     let AnyFormat { format } = toml::from_str(body).map_err(unreadable)?;
-    if format > DIRECTORY_FORMAT {
+    if format > DIRECTORY_FORMAT_MAX {
         return Err(StoreError::TooNew { path: path.into(), format });
     }
     // Every program saves the file before it writes to the store, and so locks out older releases.
     let file = toml::from_str(body).map_err(unreadable)?;
-    Ok(IdentityFile { format: DIRECTORY_FORMAT, ..file })
+    Ok(IdentityFile { format: format.max(DIRECTORY_FORMAT), ..file })
 }
 
 fn random_id() -> Result<u64, StoreError> {

@@ -102,6 +102,8 @@ pub struct ListedRow {
     pub due_at: Option<WallMillis>,
     /// False if the key certainly holds no entity that subscribes to a topic.
     pub may_subscribe: bool,
+    /// Whether the key holds an entity with claims, or a job with leases.
+    pub has_leases: bool,
     /// The size of the key's large collection, or 0.
     pub paged_bytes: u64,
 }

@@ -20,6 +20,7 @@ use super::{ListedRow, StoreError};
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
 use simpledynamo_base::settings::KEY_BYTES_MAX;
+use simpledynamo_data::entity::leases::{self, StoredLeases};
 use simpledynamo_data::{
     entity::subscriptions,
     value::{entity_due, intent::LockedKey},
@@ -192,6 +193,7 @@ pub(super) fn decode_listed(row_key: &[u8], value: &[u8]) -> Result<ListedRow, D
             row,
             due_at: datum.due_at(),
             may_subscribe: subscriptions::may_be_in(&datum),
+            has_leases: leases::header_of(&datum).is_some(),
             paged_bytes: paged_bytes(&datum),
         })
     };
@@ -201,15 +203,14 @@ pub(super) fn decode_listed(row_key: &[u8], value: &[u8]) -> Result<ListedRow, D
     }
     let (listed, _rest): (RecordPrefix<'_>, _) =
         postcard::take_from_bytes(body).map_err(|_| "the record cannot be decoded")?;
-    let (due_at, may_subscribe) = match &listed.datum {
-        BorrowedDatum::Packed { _kind: CollectionType::Entity, _value, .. } => {
-            (entity_due(_value), subscriptions::may_be_in_encoded(_value))
-        }
-        BorrowedDatum::Locked(locked) => {
-            (locked.datum.due_at(), subscriptions::may_be_in(&locked.datum))
-        }
-        _ => (None, false),
+    let header: &[u8] = match &listed.datum {
+        BorrowedDatum::Packed { _kind: CollectionType::Entity, _value, .. } => _value,
+        BorrowedDatum::Locked(locked) => locked.datum.entity_header().map_or(&[], |it| it),
+        _ => &[],
     };
+    let due_at = entity_due(header);
+    let may_subscribe = subscriptions::may_be_in_encoded(header);
+    let has_leases = StoredLeases::are_in(header);
     let (expires_at, deleted_at) = match listed.datum {
         BorrowedDatum::Live { expires_at, .. } | BorrowedDatum::Packed { expires_at, .. } => {
             (expires_at, None)
@@ -219,7 +220,7 @@ pub(super) fn decode_listed(row_key: &[u8], value: &[u8]) -> Result<ListedRow, D
         BorrowedDatum::Locked(locked) => (locked.listed_expiry(), locked.deleted_at()),
     };
     let row = Row { key, stamp: listed.stamp, expires_at, deleted_at };
-    Ok(ListedRow { row, due_at, may_subscribe, paged_bytes: 0 })
+    Ok(ListedRow { row, due_at, may_subscribe, has_leases, paged_bytes: 0 })
 }
 
 pub(super) fn decode_number(row_key: &[u8], value: &[u8]) -> Result<u64, Damage> {

@@ -8,7 +8,7 @@
 
 use super::{ListedRow, Meta, Store, StoreError, row};
 use simpledynamo_base::settings::Durability;
-use simpledynamo_data::entity::subscriptions;
+use simpledynamo_data::entity::{leases, subscriptions};
 use simpledynamo_protocol::{
     chain,
     effect::{PageWrite, Write},
@@ -306,6 +306,7 @@ impl Store for VolatileStore {
                 paged_bytes: paged_bytes(&record.datum),
                 due_at: record.datum.due_at(),
                 may_subscribe: subscriptions::may_be_in(&record.datum),
+                has_leases: leases::header_of(&record.datum).is_some(),
             })
         })
     }

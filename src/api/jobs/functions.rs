@@ -1,41 +1,37 @@
-//! Job functions: a program's registry of them, and the thread on which they run.
+//! Job functions: a program's registry of them, and of their settings.
 
-use super::{JobError, RetryPolicy};
-use crate::api::{JoinError, Ring, user_code};
+use super::{JobCx, JobError, RetryPolicy};
+use crate::api::JoinError;
 use bytes::Bytes;
 use futures::future::{FutureExt, LocalBoxFuture, ready};
-use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
-use simpledynamo_actors::entity::{self, Unwritable, supervision::Watched};
+use simpledynamo_actors::entity::{self, Unwritable};
 use simpledynamo_data::entity::jobs;
-use std::{collections::BTreeMap, fmt, future::poll_fn, pin::pin, sync::Arc, task::Poll};
-use tokio::{
-    sync::{mpsc, oneshot},
-    task::spawn_local,
-};
+use std::{collections::BTreeMap, fmt, sync::Arc};
+use tokio::sync::Mutex;
 
-/// The default number of jobs of one name that a node runs at a time.
+/// The default number of jobs of one name that a node runs at a time, unless they block.
 const CONCURRENCY: usize = 64;
-
-/// A job function's context.
-#[derive(Clone)]
-#[non_exhaustive]
-pub struct JobCx {
-    /// The job's id. It stays the same across retries, so an external service can detect duplicates.
-    pub id: String,
-    /// The number of this try, from 1.
-    pub attempt: u64,
-    /// A handle to the cluster, for example to report a result to an entity.
-    pub ring: Ring,
-}
 
 /// The function's error, or its encoded result.
 pub(super) type TryResult = Result<Result<Vec<u8>, Unwritable>, JobError>;
 
 type JobFuture = LocalBoxFuture<'static, TryResult>;
 
-/// Runs a job, given its payload. The lock lets the nodes of a simulation share the function.
-type JobFunction = Arc<Mutex<dyn Fn(Bytes, JobCx) -> JobFuture + Send>>;
+/// The job threads share it through the lock, which they hold only to create the future.
+pub(super) type AsyncFunction = Arc<Mutex<dyn Fn(Bytes, JobCx) -> JobFuture + Send>>;
+pub(super) type BlockingFunction = Arc<dyn Fn(Bytes, JobCx) -> TryResult + Send + Sync>;
+
+/// Runs a job, given its input.
+#[derive(Clone)]
+pub(super) enum JobFunction {
+    Async(AsyncFunction),
+    Blocking(BlockingFunction),
+}
+
+fn decode<I: DeserializeOwned>(input: &Bytes) -> Result<I, JobError> {
+    entity::job(input).map_err(|why| format!("cannot deserialize the job: {why}").into())
+}
 
 #[derive(Clone, Default)]
 pub(crate) struct JobFunctions {
@@ -50,14 +46,6 @@ impl fmt::Debug for JobFunctions {
     }
 }
 
-pub(super) struct JobTask {
-    pub(super) name: String,
-    pub(super) job: Bytes,
-    pub(super) cx: JobCx,
-    /// Dropping the receiver cancels the job.
-    pub(super) end: oneshot::Sender<TryResult>,
-}
-
 impl JobFunctions {
     /// `name` is that in the keys of the jobs.
     pub(crate) fn add<I, O, D>(
@@ -69,15 +57,26 @@ impl JobFunctions {
         O: Serialize + DeserializeOwned + 'static,
         D: Future<Output = Result<O, JobError>> + 'static,
     {
-        let function = move |input: Bytes, cx| match entity::job(&input) {
+        let function = move |input: Bytes, cx| match decode(&input) {
             Ok(input) => {
                 function(input, cx).map(|end| Ok(entity::encode_job_value(&end?))).boxed_local()
             }
-            Err(why) => {
-                ready(Err(format!("cannot deserialize the job: {why}").into())).boxed_local()
-            }
+            Err(error) => ready(Err(error)).boxed_local(),
         };
-        self.functions.insert(name, Arc::new(Mutex::new(function)));
+        self.functions.insert(name, JobFunction::Async(Arc::new(Mutex::new(function))));
+    }
+
+    pub(crate) fn add_blocking<I, O>(
+        &mut self,
+        name: String,
+        function: impl Fn(I, JobCx) -> Result<O, JobError> + Send + Sync + 'static,
+    ) where
+        I: DeserializeOwned,
+        O: Serialize + DeserializeOwned,
+    {
+        let function =
+            move |input: Bytes, cx| Ok(entity::encode_job_value(&function(decode(&input)?, cx)?));
+        self.functions.insert(name, JobFunction::Blocking(Arc::new(function)));
     }
 
     /// Adds the functions and the settings of `other`, which replace those of the same names.
@@ -95,8 +94,10 @@ impl JobFunctions {
         self.concurrencies.insert(declared_name(name).to_owned(), jobs);
     }
 
-    pub(super) fn concurrency(&self, name: &str) -> usize {
-        self.concurrencies.get(declared_name(name)).copied().unwrap_or(CONCURRENCY)
+    pub(super) fn concurrency(&self, name: &str, cores: usize) -> usize {
+        let is_blocking = matches!(self.functions.get(name), Some(JobFunction::Blocking(_)));
+        let default = if is_blocking { cores } else { CONCURRENCY };
+        self.concurrencies.get(declared_name(name)).copied().unwrap_or(default)
     }
 
     /// Fails for a setting whose job name has no function, which is probably a typo.
@@ -123,61 +124,24 @@ impl JobFunctions {
         self.functions.is_empty()
     }
 
-    /// The policy for jobs of this name. `None` if they have no function.
-    pub(super) fn policy(&self, name: &str) -> Option<RetryPolicy> {
-        let policy = self.policies.get(declared_name(name)).copied().unwrap_or_default();
-        self.functions.contains_key(name).then_some(policy)
+    pub(super) fn policy(&self, name: &str) -> RetryPolicy {
+        self.policies.get(declared_name(name)).copied().unwrap_or_default()
+    }
+
+    pub(super) fn get(&self, name: &str) -> Option<&JobFunction> {
+        self.functions.get(name)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&String, &JobFunction)> {
+        self.functions.iter()
     }
 
     pub(crate) fn names(&self) -> Vec<String> {
         self.functions.keys().cloned().collect()
-    }
-
-    /// Starts the task that runs jobs. On its own thread, a function that blocks delays other jobs,
-    /// but not the node.
-    pub(super) fn run(self, has_thread: bool) -> Result<mpsc::UnboundedSender<JobTask>, JoinError> {
-        let (tasks, mut receiver) = mpsc::unbounded_channel::<JobTask>();
-        let main = async move {
-            while let Some(task) = receiver.recv().await {
-                if let Some(function) = self.functions.get(&task.name) {
-                    spawn_local(task.run(function.clone(), has_thread));
-                }
-            }
-        };
-        if has_thread {
-            user_code::spawn("jobs", move || actix::System::new().block_on(main))?;
-        } else {
-            spawn_local(main);
-        }
-        Ok(tasks)
     }
 }
 
 /// The name of a job's settings, which a typed and an untyped job of one name share.
 fn declared_name(stored: &str) -> &str {
     stored.strip_prefix(jobs::NAME_PREFIX).unwrap_or(stored)
-}
-
-impl JobTask {
-    async fn run(self, function: JobFunction, is_watched: bool) {
-        let JobTask { name, job, cx, mut end } = self;
-        let key = jobs::address(&name) + &cx.id;
-        let mut work = pin!(async move {
-            let work = function.lock()(job, cx);
-            work.await
-        });
-        let watched = poll_fn(|context| {
-            let _watched = is_watched.then(|| Watched::job(&key));
-            user_code::catch(|| work.as_mut().poll(context)).unwrap_or_else(|text| {
-                Poll::Ready(Err(format!("the function panicked: {text}").into()))
-            })
-        });
-        let result = tokio::select! {
-            biased;
-            () = end.closed() => return,
-            result = watched => result,
-        };
-        // The node may have stopped.
-        let _ = end.send(result);
-    }
 }

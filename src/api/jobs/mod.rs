@@ -1,75 +1,89 @@
 //! Job workers: run the program's functions for the side effects that entities request.
 //!
-//! When a job is due, its replicas offer it to the nodes. A node with a function for it takes a
-//! lease by postponing the job's due time, and renews the lease while the function runs. The job is
-//! deleted when the function returns `Ok`. If the node dies, the lease expires and another node
-//! takes the job. Each name has its own slots, so jobs that hang delay no other name.
+//! A job reaches a worker as a claim of its own node's write, or as a replica's offer, for which the
+//! worker takes the lease. It renews the lease while the function runs, and then reports the end.
+//! Each name has its own slots, so jobs that hang delay no other name.
 
+mod calls;
+mod capacity;
+mod context;
 mod error;
 mod functions;
+mod lease;
+mod monitor;
 mod policy;
 mod reports;
 mod slots;
+mod threads;
+mod timed_lease;
 mod tries;
 
+pub use context::JobCx;
 pub use error::JobError;
-pub use functions::JobCx;
 pub(crate) use functions::JobFunctions;
 pub use policy::RetryPolicy;
 pub(super) use reports::JobReports;
 
 use super::{JoinError, Ring};
 use crate::common::plural::plural;
-use functions::JobTask;
-use simpledynamo_actors::execution::Executor;
+use capacity::{Capacity, ClaimedJob};
+use lease::HeldLease;
 use simpledynamo_actors::{
     common::{job_tries::JobTries, log_limit::LogLimiter},
-    entity::supervision::last_culprit,
+    entity::{lease_reminder::LeaseReminder, supervision::CrashedJob},
+    execution::Executor,
     flow::{Span, SpanOutcome},
     messages::{AddJobWorker, NodeHandle},
 };
-use simpledynamo_data::entity::{DeliveryKind, DeliveryReport, SpanId, jobs};
+use simpledynamo_data::{
+    entity::{
+        DeliveryKind, SpanId,
+        jobs::{self, LeasedJob},
+        leases::{self, JobClaimer, LEASE_TIME, LeaseTerms, StoredLeases, TryId, TryReport},
+    },
+    frame::Frame,
+    value::database::Database,
+};
 use simpledynamo_protocol::{
-    command::{Command, Reply},
     message::{News, Topic},
     record::Key,
 };
 use slots::JobSlots;
 use std::{
-    cell::RefCell,
-    collections::{BTreeMap, BTreeSet},
-    rc::Rc,
+    cell::Cell,
+    collections::BTreeMap,
+    rc::{Rc, Weak},
+    sync::Arc,
     time::Duration,
 };
+use threads::JobThreads;
 use tokio::{
-    sync::{broadcast, mpsc, watch},
+    sync::{SetOnce, broadcast, mpsc, watch},
     task::spawn_local,
     time::{Instant, sleep},
 };
+use tries::JobTry;
 
-/// The pause between tries to make a dead letter of a job that has crashed this process.
-const BURY_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// How long a stop waits for the write of a claim, in order to give that back.
+const CLAIM_TIME: Duration = Duration::from_millis(500);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum WorkerPhase {
-    Running,
-    /// The worker takes no new job.
-    Draining,
-    /// The worker cancels its jobs.
-    Interrupted,
-}
-
-/// Leases jobs on the node's thread and passes them to the job thread.
+/// Holds the leases of jobs on the node's thread, and passes their functions to the job threads.
 pub(super) struct JobWorker {
+    this: Weak<JobWorker>,
     node: NodeHandle,
     executor: Executor,
     ring: Ring,
     functions: JobFunctions,
-    tasks: mpsc::UnboundedSender<JobTask>,
-    slots: RefCell<BTreeMap<String, JobSlots>>,
-    /// The jobs from their request for a lease until their result is stored.
-    active: watch::Sender<BTreeSet<Key>>,
-    phase: watch::Sender<WorkerPhase>,
+    threads: JobThreads,
+    capacity: Arc<Capacity>,
+    /// The jobs from their slot until their end is stored.
+    active: watch::Sender<BTreeMap<Key, Rc<HeldLease>>>,
+    /// The claims that are being given back.
+    returning: Cell<usize>,
+    /// Makes the tries end at once.
+    interrupted: SetOnce<()>,
+    crashed: SetOnce<&'static CrashedJob>,
     log_limiter: LogLimiter,
 }
 
@@ -79,77 +93,162 @@ pub(super) fn start(
     executor: Executor,
     node: &NodeHandle,
     ring: &Ring,
-    has_thread: bool,
+    has_threads: bool,
 ) -> Result<Option<Rc<JobWorker>>, JoinError> {
     if functions.is_empty() {
         return Ok(None);
     }
     let names = functions.names();
-    let slots = names.iter().map(|name| (name.clone(), JobSlots::new(functions.concurrency(name))));
-    let worker = Rc::new(JobWorker {
+    let threads = JobThreads::start(has_threads)?;
+    let slots = names.iter().map(|name| {
+        let slots = JobSlots::new(functions.concurrency(name, threads.cores()));
+        (name.clone(), (functions.policy(name), slots))
+    });
+    // A copy of an entity from another cluster must not have the id of a try in this one.
+    let number = executor.clock().wall_micros();
+    let first_id = TryId { node: executor.me().0, incarnation: node.clients.incarnation, number };
+    let (capacity, claimed) = Capacity::new(slots.collect(), first_id, node.transactions.claimer);
+    let worker = Rc::new_cyclic(|this| JobWorker {
+        this: this.clone(),
         node: node.clone(),
         executor,
         ring: ring.clone(),
-        tasks: functions.clone().run(has_thread)?,
-        slots: RefCell::new(slots.collect()),
         functions,
+        threads,
+        capacity: Arc::new(capacity),
         active: watch::Sender::default(),
-        phase: watch::Sender::new(WorkerPhase::Running),
+        returning: Cell::new(0),
+        interrupted: SetOnce::new(),
+        crashed: SetOnce::new(),
         log_limiter: LogLimiter::of(8),
     });
-    if has_thread {
+    if has_threads {
         spawn_local(worker.clone().bury_culprit());
+        spawn_local(worker.clone().monitor_threads());
     }
     node.metrics.job_tries.lock().extend(names.iter().map(|it| (it.clone(), JobTries::default())));
     node.add_job_worker.do_send(AddJobWorker(names));
-    spawn_local(worker.clone().receive_offers(node.notifications.subscribe()));
+    if let Some(slot) = node.transactions.claimer {
+        slot.set(Arc::<Capacity>::downgrade(&worker.capacity));
+    }
+    spawn_local(worker.clone().receive_notifications(node.notifications.subscribe()));
+    spawn_local(worker.clone().receive_claims(claimed));
     Ok(Some(worker))
 }
 
 impl JobWorker {
-    async fn receive_offers(self: Rc<Self>, mut notifications: broadcast::Receiver<News>) {
+    async fn receive_notifications(self: Rc<Self>, mut notifications: broadcast::Receiver<News>) {
         loop {
-            let key = match notifications.recv().await {
-                Ok(News { topic: Topic::Written, name, .. }) => name,
-                // A replica repeats a lost offer.
+            let news = match notifications.recv().await {
+                Ok(news @ News { topic: Topic::Written, .. }) => news,
+                // A replica repeats a lost offer or reminder.
                 Ok(_) | Err(broadcast::error::RecvError::Lagged(_)) => continue,
                 Err(broadcast::error::RecvError::Closed) => return,
             };
-            let Some((name, _)) = jobs::names(&key) else { continue };
-            let job = Key::from(&key[..]);
-            if !self.active.borrow().contains(&job) {
-                self.with_slots(name, |slots| slots.offer(Instant::now(), job));
-                self.fill_slots(name);
+            if let Some(reminder) = LeaseReminder::of(&news) {
+                self.take_reminder(reminder);
+            } else if let Some((name, _)) = jobs::names(&news.name)
+                && !self.active.borrow().contains_key(&news.name[..])
+            {
+                self.change_slots(name, |slots| slots.offer(Instant::now(), news.name[..].into()));
             }
         }
     }
 
-    fn with_slots<T>(&self, name: &str, change: impl FnOnce(&mut JobSlots) -> T) -> Option<T> {
-        self.slots.borrow_mut().get_mut(name).map(change)
+    fn take_reminder(self: &Rc<Self>, LeaseReminder { key, id }: LeaseReminder) {
+        if let Some(lease) = self.active.borrow().get(&key).filter(|lease| lease.terms.id == id) {
+            return lease.reminded.notify_one();
+        }
+        if jobs::is_job(&key) && self.capacity.withdraw(id) {
+            // The claim has got its key before its report.
+            let terms = LeaseTerms { id, ..LeaseTerms::default() };
+            return self.give_back(HeldLease::new(self.executor.clone(), key, terms, false));
+        }
+        if !self.capacity.is_issued(id) {
+            return;
+        }
+        let worker = self.clone();
+        spawn_local(async move {
+            // Only a read shows that the claim's write is chosen.
+            let read = worker.executor.execute_on_key(&key, leases::read_claims(&key)).await;
+            let Ok(Frame::Bulk(header)) = read else { return };
+            for claim in StoredLeases::of(&header).unwrap_or_default().claims {
+                worker.capacity.start(&key, claim);
+            }
+        });
+    }
+
+    async fn receive_claims(self: Rc<Self>, mut claimed: mpsc::UnboundedReceiver<ClaimedJob>) {
+        while let Some(ClaimedJob { entity, claim, issued }) = claimed.recv().await {
+            let key = Key::from(&claim.key[..]);
+            let (name, _) = jobs::names(&claim.key).unwrap_or_default();
+            let job = LeasedJob {
+                database: Database::of(&entity).0,
+                tries: 1,
+                input: claim.input,
+                span: claim.delivery.span,
+                parent: claim.delivery.parent,
+            };
+            let is_new = !self.active.borrow().contains_key(&key);
+            let lease = HeldLease::new(self.executor.clone(), key, claim.terms, false);
+            let lease = lease.claimed_at(entity, issued);
+            if is_new && self.capacity.with_slots(name, JobSlots::take_for_claim) == Some(true) {
+                self.spawn_try(lease, Some(job));
+            } else {
+                self.give_back(lease);
+            }
+        }
+    }
+
+    /// Leaves a claimed job to the offers of its replicas.
+    fn give_back(self: &Rc<Self>, lease: HeldLease) {
+        let worker = self.clone();
+        worker.returning.update(|count| count + 1);
+        spawn_local(async move {
+            // The claim would also expire, but count as a try.
+            let _ = lease.report(TryReport::NotStarted, LEASE_TIME).await;
+            worker.returning.update(|count| count - 1);
+        });
+    }
+
+    /// Changes the slots of a name, and then gives the free ones to offered jobs.
+    fn change_slots(&self, name: &str, change: impl FnOnce(&mut JobSlots)) {
+        self.capacity.with_slots(name, change);
+        while let Some(Some(key)) = self.capacity.with_slots(name, |it| it.take(Instant::now())) {
+            if self.active.borrow().contains_key(&key) {
+                // Its claim was reported after the offer.
+                self.capacity.with_slots(name, JobSlots::give_back);
+                continue;
+            }
+            let terms = self.capacity.new_terms(self.functions.policy(name));
+            let is_timed = !self.capacity.has_leases();
+            self.spawn_try(HeldLease::new(self.executor.clone(), key, terms, is_timed), None);
+        }
+    }
+
+    /// Runs a try in a slot that was taken for it. Without `claimed`, it must acquire its lease.
+    fn spawn_try(&self, lease: HeldLease, claimed: Option<LeasedJob>) {
+        let Some(worker) = self.this.upgrade() else { return };
+        let lease = Rc::new(lease);
+        self.active.send_modify(|active| _ = active.insert(lease.key().clone(), lease.clone()));
+        spawn_local(async move {
+            if let Some((name, id)) = jobs::names(lease.key())
+                && let Some(function) = worker.functions.get(name)
+            {
+                let policy = worker.functions.policy(name);
+                let current = JobTry { worker: &worker, lease: &lease, function, policy, name, id };
+                match claimed {
+                    Some(job) => current.run(job).await,
+                    None => current.take().await,
+                }
+            }
+            worker.active.send_modify(|active| _ = active.remove(lease.key()));
+        });
     }
 
     fn with_tries<T>(&self, name: &str, change: impl FnOnce(&mut JobTries, u64) -> T) -> Option<T> {
         let now = self.executor.clock().wall();
         self.node.metrics.job_tries.lock().get_mut(name).map(|tries| change(tries, now))
-    }
-
-    fn fill_slots(self: &Rc<Self>, name: &str) {
-        while *self.phase.borrow() == WorkerPhase::Running
-            && let Some(Some(key)) = self.with_slots(name, |slots| slots.take(Instant::now()))
-        {
-            self.active.send_modify(|active| _ = active.insert(key.clone()));
-            let (worker, name) = (self.clone(), name.to_owned());
-            spawn_local(async move {
-                let result = worker.take(&key).await;
-                // The next job need not wait for the write of this one's result.
-                worker.with_slots(&name, JobSlots::release);
-                worker.fill_slots(&name);
-                if let Some(result) = result {
-                    worker.store_result(&key, result).await;
-                }
-                worker.active.send_modify(|active| _ = active.remove(&key));
-            });
-        }
     }
 
     /// Takes no new job, and waits for the running ones.
@@ -158,52 +257,26 @@ impl JobWorker {
         if running > 0 {
             log::info!("the stop waits for {}", plural(running, "running job"));
         }
-        self.enter(WorkerPhase::Draining).await;
+        self.close().await;
     }
 
     /// Cancels the running jobs, and waits until their leases are released.
     pub(super) async fn interrupt(&self) {
-        self.enter(WorkerPhase::Interrupted).await;
+        let _ = self.interrupted.set(());
+        self.close().await;
     }
 
-    async fn enter(&self, phase: WorkerPhase) {
-        if self.phase.send_replace(phase) == WorkerPhase::Running {
-            self.node.add_job_worker.do_send(AddJobWorker(Vec::new()));
-        }
+    async fn close(&self) {
+        self.capacity.close();
+        self.node.add_job_worker.do_send(AddJobWorker(Vec::new()));
         // `self` keeps the channel open.
-        let _ = self.active.subscribe().wait_for(BTreeSet::is_empty).await;
-    }
-
-    fn time_after(&self, span: Duration) -> u64 {
-        let millis = u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
-        // Commands take a time as a signed number.
-        self.executor.clock().wall().saturating_add(millis).min(i64::MAX.cast_unsigned())
-    }
-
-    /// Makes a dead letter of the job that has crashed this process, before its lease ends and
-    /// another node runs it.
-    async fn bury_culprit(self: Rc<Self>) {
-        let Some(culprit) = last_culprit().filter(|it| jobs::is_job(it.key.as_bytes())) else {
-            return;
-        };
-        let (key, reason) =
-            (Key::from(culprit.key.as_str()), format!("the job {}", culprit.reason));
-        log::error!("{}: {reason}", culprit.key.escape_debug());
-        let reply = loop {
-            match self
-                .executor
-                .execute_on_key(&key, jobs::bury(&key, 0, &reason))
-                .await
-                .map(Reply::from)
-            {
-                Ok(reply) => break reply,
-                Err(_) => sleep(BURY_RETRY_DELAY).await,
+        let _ = self.active.subscribe().wait_for(BTreeMap::is_empty).await;
+        loop {
+            // The task that receives a reported claim has its turn.
+            sleep(STOP_POLL_INTERVAL).await;
+            if self.returning.get() == 0 && !self.capacity.has_issued_within(CLAIM_TIME) {
+                return;
             }
-        };
-        if let Some(DeliveryReport { letter, .. }) = DeliveryReport::read(reply.into()) {
-            let (spans, began) =
-                ((letter.span, letter.parent), self.executor.clock().wall_micros());
-            self.record(&key, spans, began, (SpanOutcome::DeadLetter, reason));
         }
     }
 
@@ -229,21 +302,6 @@ impl JobWorker {
             began,
             took: self.executor.clock().wall_micros().saturating_sub(began),
             request: None,
-        });
-    }
-
-    async fn store_result(&self, key: &Key, command: Command) {
-        let Some((name, id)) = jobs::names(key) else { return };
-        let why = match self.executor.execute_on_key(key, command).await.map(Reply::from) {
-            Ok(Reply::Error(why)) => why.into(),
-            Err(error) => error.into_text(),
-            Ok(_) => return,
-        };
-        self.log_limiter.warn(|| {
-            let id = id.escape_debug();
-            format!(
-                "{id}: the job \"{name}\" stays due, because its result could not be stored: {why}"
-            )
         });
     }
 }

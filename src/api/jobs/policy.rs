@@ -4,6 +4,7 @@ use super::error::NextTry;
 use std::time::Duration;
 
 const JITTER_STEPS: u32 = 1_000;
+const GRACE: Duration = Duration::from_secs(30);
 
 /// How a job is retried. Set it with [`Joining::retry`](crate::Joining::retry).
 ///
@@ -16,6 +17,7 @@ pub struct RetryPolicy {
     pub(super) tries: u64,
     backoff: (Duration, Duration),
     pub(super) timeout: Option<Duration>,
+    pub(super) grace: Duration,
 }
 
 impl Default for RetryPolicy {
@@ -29,7 +31,7 @@ impl RetryPolicy {
     /// node dies.
     pub fn tries(tries: u64) -> RetryPolicy {
         let backoff = (Duration::from_millis(200), Duration::from_secs(60));
-        RetryPolicy { tries: tries.max(1), backoff, timeout: None }
+        RetryPolicy { tries: tries.max(1), backoff, timeout: None, grace: GRACE }
     }
 
     /// A job is retried until it succeeds.
@@ -42,9 +44,16 @@ impl RetryPolicy {
         RetryPolicy { backoff: (first, longest), ..self }
     }
 
-    /// A try that takes longer is cancelled, and counts as failed.
+    /// A try that takes longer from its first poll is dropped, and counts as failed. A
+    /// [blocking](crate::Joining::blocking_worker) one is only [told](crate::JobCx::is_cancelled).
     pub fn timeout(self, limit: Duration) -> RetryPolicy {
         RetryPolicy { timeout: Some(limit), ..self }
+    }
+
+    /// Sets for how long a try may go on after it was [cancelled](crate::JobCx::cancelled), by
+    /// default 30 s. It is dropped then. The job's answer waits for it.
+    pub fn grace(self, grace: Duration) -> RetryPolicy {
+        RetryPolicy { grace, ..self }
     }
 
     /// The pause after the failure of try number `attempt`. `None` if that was the last.

@@ -1,219 +1,265 @@
-//! One try of a job: its lease, the call of its function, and the answer to its entity.
+//! One try of a job: the call of its function under its lease, and the report of its end.
 
 use super::{
-    JobCx, JobError, JobReports, JobWorker, RetryPolicy, WorkerPhase,
+    JobError, JobWorker, RetryPolicy,
+    calls::{Call, CallEnd},
     error::NextTry,
-    functions::{JobTask, TryResult},
+    functions::JobFunction,
+    lease::{HeldLease, REPORT_TIME_MAX},
 };
-use crate::api::{Ring, remote::SpanOrigin};
+use bytes::Bytes;
 use simpledynamo_actors::{
     common::job_tries::TryEnd,
-    entity::Unwritable,
+    entity::{Unwritable, supervision::CrashedJob},
     flow::{Span, SpanOutcome},
     messages::{DECLINED_JOB, RouteNotification},
 };
 use simpledynamo_data::{
     common::{failure::STORED_CHARS_MAX, splitmix},
     entity::{
-        DeliveryKind, DeliveryOutcome, DeliveryReport,
+        DeliveryKind, DeliveryOutcome, DeliveryReport, SpanId,
         jobs::{self, JobEnd, LeasedJob},
+        leases::{LEASE_TIME, LeaseReply, TryReport},
     },
-    frame::Frame,
+    value::database::Database,
 };
 use simpledynamo_protocol::{
-    command::{Command, Reply},
     message::{News, Topic},
-    record::Key,
-};
-use std::{cell::Cell, pin::pin, sync::Arc, time::Duration};
-use tokio::{
-    sync::oneshot,
-    time::{Instant, sleep, timeout},
+    outcome::CommandError,
 };
 
-/// Length of a lease. After it expires, another node may start the job.
-const LEASE: Duration = Duration::from_secs(10);
-/// How long a worker repeats an answer to an unavailable entity. The try has failed afterwards.
-const ANSWER_TIME_MAX: Duration = Duration::from_mins(5);
-/// The first and the longest pause between these repetitions.
-const ANSWER_PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
-
-struct JobTry<'a> {
-    worker: &'a JobWorker,
-    key: &'a Key,
-    name: &'a str,
-    id: &'a str,
-    job: LeasedJob,
-    policy: RetryPolicy,
-    /// The due time that this worker has set last.
-    lease: Cell<u64>,
+/// A try that has a slot, and must free it.
+pub(super) struct JobTry<'a> {
+    pub(super) worker: &'a JobWorker,
+    pub(super) lease: &'a HeldLease,
+    pub(super) function: &'a JobFunction,
+    pub(super) policy: RetryPolicy,
+    pub(super) name: &'a str,
+    pub(super) id: &'a str,
 }
 
-/// The end of a try, for its span, and the command that stores it.
+/// The end of a try, for its lease, its span and the metrics.
 struct Conclusion {
+    report: TryReport,
     outcome: SpanOutcome,
     reason: String,
-    command: Command,
 }
 
-impl JobWorker {
-    /// Runs a job, unless another node holds its lease. Returns the command that stores the result.
-    pub(super) async fn take(&self, key: &Key) -> Option<Command> {
-        let (name, id) = jobs::names(key)?;
-        let policy = self.functions.policy(name)?;
-        let lease = self.time_after(LEASE);
-        let job = self.acquire(key, lease).await?;
-        let began = self.executor.clock().wall_micros();
-        self.with_tries(name, |tries, now| tries.begin(now, key, job.tries));
-        let current = JobTry { worker: self, key, name, id, job, policy, lease: Cell::new(lease) };
-        let mut phase = self.phase.subscribe();
-        let Conclusion { outcome, reason, command } = tokio::select! {
-            biased;
-            conclusion = current.run() => conclusion,
-            _ = phase.wait_for(|phase| *phase == WorkerPhase::Interrupted) => current.interrupted(),
-        };
-        self.record(key, (current.job.span, current.job.parent), began, (outcome, reason));
-        Some(command)
-    }
-
-    async fn acquire(&self, key: &Key, lease: u64) -> Option<LeasedJob> {
-        let mut taken = self.executor.execute_on_key(key, jobs::postpone(key, 0, lease)).await;
-        if taken.is_err() {
-            // The failed request may still have given this worker the lease. Try to renew it to
-            // find out, or the job would not run until the lease expires.
-            taken = self.executor.execute_on_key(key, jobs::postpone(key, lease, lease)).await;
-        }
-        if taken.is_err() {
-            let news =
-                News { topic: Topic::Awaited, name: key[..].into(), body: DECLINED_JOB.into() };
-            self.node.notify.do_send(RouteNotification(news));
-        }
-        let Ok(Reply::Bulk(job)) = taken.map(Reply::from) else { return None };
-        LeasedJob::read(&job)
+impl Conclusion {
+    fn unfinished(report: TryReport, reason: &str) -> Conclusion {
+        Conclusion { report, outcome: SpanOutcome::Failed, reason: reason.to_owned() }
     }
 }
 
 impl JobTry<'_> {
-    fn attempt(&self) -> u64 {
-        self.job.tries
+    /// Runs an offered job, unless another try holds it.
+    pub(super) async fn take(&self) {
+        match self.lease.acquire().await {
+            Ok(LeaseReply::Granted(job)) => self.run(job).await,
+            Ok(LeaseReply::Deliver { database, body }) => {
+                let delivery = self.lease.keep_during(self.deliver(database, &body, None));
+                self.without_slot(body.len(), delivery).await;
+            }
+            Ok(_) => self.without_slot(0, async {}).await,
+            Err(error) => {
+                let name = self.lease.key()[..].into();
+                let news = News { topic: Topic::Awaited, name, body: DECLINED_JOB.into() };
+                self.worker.node.notify.do_send(RouteNotification(news));
+                let release = async {
+                    if error.is_unknown() {
+                        // The lease would also expire, but count as a try.
+                        let _ = self.lease.report(TryReport::NotStarted, LEASE_TIME).await;
+                    }
+                };
+                self.without_slot(0, release).await;
+            }
+        }
     }
 
-    async fn run(&self) -> Conclusion {
-        let bytes_max = self.worker.executor.context().value_bytes_max / 2;
-        let (end, payload) = match self.call_within_limits().await {
-            Ok(Ok(result)) if result.len() <= bytes_max => (JobEnd::Succeeded, Ok(result)),
-            Ok(Ok(result)) => {
-                let why = format!("its result has {} bytes, of at most {bytes_max}", result.len());
-                (JobEnd::ResultLost, Err(why))
+    /// Runs a job whose lease this worker has got.
+    pub(super) async fn run(&self, job: LeasedJob) {
+        let JobTry { worker, lease, name, .. } = *self;
+        let LeasedJob { tries: attempt, span, parent, .. } = job;
+        let began = worker.executor.clock().wall_micros();
+        let is_valid = lease.is_valid().await;
+        let whole_try = async {
+            worker.with_tries(name, |tries, now| tries.begin(now, lease.key(), attempt));
+            let end = if is_valid { self.call(job).await } else { CallEnd::NotStarted };
+            let has_crashed = matches!(end, CallEnd::Crashed(_));
+            let Conclusion { report, mut outcome, reason } = self.conclude(end, attempt);
+            let bytes = if let TryReport::Result(body) = &report { body.len() } else { 0 };
+            let is_obsolete = self.without_slot(bytes, self.report(report.clone(), span)).await;
+            if !is_obsolete {
+                self.log(&report, attempt, &reason);
+            } else if outcome == SpanOutcome::DeadLetter {
+                outcome = SpanOutcome::Failed;
             }
-            Ok(Err(Unwritable(why))) => {
-                (JobEnd::ResultLost, Err(format!("its result cannot be encoded: {why}")))
+            if report != TryReport::NotStarted {
+                worker.record(lease.key(), (span, parent), began, (outcome, reason));
             }
-            Err(JobError { reason, next: NextTry::Never }) => (JobEnd::Refused, Err(reason)),
-            Err(error) => return self.failed(error),
+            if has_crashed {
+                CrashedJob::current().into_iter().for_each(CrashedJob::note_buried);
+            }
         };
+        lease.keep_during(whole_try).await;
+    }
+
+    async fn call(&self, job: LeasedJob) -> CallEnd {
+        let JobTry { worker, lease, function, policy, .. } = *self;
+        if job.tries > policy.tries {
+            let error = "it has had all its tries; the node of the last may have died".into();
+            return CallEnd::Returned(Err(error));
+        }
+        Call { worker, function, policy, state: &lease.state }.run(job).await
+    }
+
+    /// Frees the slot for the next job, which need not wait for the writes of this one.
+    async fn without_slot<T>(&self, bytes: usize, writes: impl Future<Output = T>) -> T {
+        self.worker.change_slots(self.name, |slots| slots.release(bytes));
+        let result = writes.await;
+        self.worker.change_slots(self.name, |slots| slots.reported(bytes));
+        result
+    }
+
+    /// Also counts the try.
+    fn conclude(&self, end: CallEnd, attempt: u64) -> Conclusion {
+        let bytes_max = self.worker.executor.context().value_bytes_max / 2;
+        let lost = |why| self.finished(JobEnd::ResultLost, Err(why), attempt);
+        let conclusion = match end {
+            CallEnd::NotStarted => Conclusion::unfinished(TryReport::NotStarted, ""),
+            CallEnd::Interrupted => {
+                Conclusion::unfinished(TryReport::Interrupted, "its node has stopped")
+            }
+            CallEnd::Crashed(why) => {
+                self.failed(JobError::permanent(format!("the job {why}")), attempt)
+            }
+            CallEnd::Returned(Ok(Ok(result))) if result.len() <= bytes_max => {
+                self.finished(JobEnd::Succeeded, Ok(result), attempt)
+            }
+            CallEnd::Returned(Ok(Ok(result))) => {
+                lost(format!("its result has {} bytes, of at most {bytes_max}", result.len()))
+            }
+            CallEnd::Returned(Ok(Err(Unwritable(why)))) => {
+                lost(format!("its result cannot be encoded: {why}"))
+            }
+            // The error may only be the reaction to the cancellation, and must not outdo another try's result.
+            CallEnd::Returned(Err(JobError { reason, next: NextTry::Never }))
+                if self.lease.state.is_cancelled() =>
+            {
+                self.failed(reason.into(), attempt)
+            }
+            CallEnd::Returned(Err(JobError { reason, next: NextTry::Never })) => {
+                self.finished(JobEnd::Refused, Err(reason), attempt)
+            }
+            CallEnd::Returned(Err(error)) => self.failed(error, attempt),
+        };
+        self.worker.with_tries(self.name, |tries, now| {
+            let end = match conclusion.report {
+                _ if conclusion.outcome == SpanOutcome::Handled => TryEnd::Succeeded,
+                TryReport::NotStarted | TryReport::Interrupted => TryEnd::Interrupted,
+                TryReport::Failed { pause_millis, .. } => {
+                    TryEnd::Failed(Some(now.saturating_add(pause_millis)))
+                }
+                _ => TryEnd::Failed(None),
+            };
+            tries.end(now, self.lease.key(), end);
+        });
+        conclusion
+    }
+
+    /// The conclusion of a job that needs no further try.
+    fn finished(&self, end: JobEnd, payload: Result<Vec<u8>, String>, attempt: u64) -> Conclusion {
         let payload = payload.map_err(|why| format!("{why:.STORED_CHARS_MAX$}"));
         let bytes = payload.as_deref().unwrap_or_else(|why| why.as_bytes());
-        let body = jobs::answer_body(self.key, end, bytes, self.attempt());
-        match (self.while_leased(self.answer(&body)).await, payload) {
-            (Ok(()), Ok(_)) => self.finished(SpanOutcome::Handled, String::new()),
-            (Ok(()), Err(reason)) => self.finished(SpanOutcome::Refused, reason),
-            (Err(why), _) => self.failed(format!("its entity has taken no answer: {why}").into()),
+        let report = match self.name.starts_with(jobs::NAME_PREFIX) {
+            true => TryReport::Result(jobs::answer_body(self.lease.key(), end, bytes, attempt)),
+            false => TryReport::Finished,
+        };
+        match payload {
+            Ok(_) => Conclusion { report, outcome: SpanOutcome::Handled, reason: String::new() },
+            Err(reason) => Conclusion { report, outcome: SpanOutcome::Refused, reason },
         }
     }
 
-    async fn call_within_limits(&self) -> TryResult {
-        if self.attempt() > self.policy.tries {
-            return Err("it has had all its tries; the node of the last may have died".into());
-        }
-        let Some(limit) = self.policy.timeout else { return self.while_leased(self.call()).await };
-        let late = |_| Err(format!("it took longer than {limit:?}").into());
-        timeout(limit, self.while_leased(self.call())).await.unwrap_or_else(late)
+    fn failed(&self, JobError { reason, next }: JobError, attempt: u64) -> Conclusion {
+        let random = splitmix::nth(self.lease.key().prefix(), attempt);
+        let error = format!("{reason:.STORED_CHARS_MAX$}");
+        let Some(pause) = self.policy.pause_after(attempt, next, random) else {
+            let report = TryReport::Exhausted { error };
+            return Conclusion { report, outcome: SpanOutcome::DeadLetter, reason };
+        };
+        let pause_millis = u64::try_from(pause.as_millis()).unwrap_or(u64::MAX);
+        Conclusion::unfinished(TryReport::Failed { error, pause_millis }, &reason)
     }
 
-    /// Calls the job's function. Dropping the future cancels it.
-    async fn call(&self) -> TryResult {
-        let JobTry { worker, name, id, job, .. } = self;
-        let origin = Some(SpanOrigin::new(&(jobs::address(name) + id), job.span));
-        let reports = Some(Arc::new(JobReports::new(id)));
-        let ring = Ring { origin, reports, ..worker.ring.clone() };
-        let cx = JobCx { id: (*id).to_owned(), attempt: self.attempt(), ring };
-        let (end, ended) = oneshot::channel();
-        // If the job thread has ended, `end` is dropped.
-        let _ = worker.tasks.send(JobTask {
-            name: (*name).to_owned(),
-            job: job.input.clone(),
-            cx,
-            end,
+    /// Returns whether the job had ended before, as by a cancellation.
+    async fn report(&self, report: TryReport, span: SpanId) -> bool {
+        let began = self.worker.executor.clock().wall_micros();
+        match self.lease.report(report, REPORT_TIME_MAX).await {
+            Ok(LeaseReply::Obsolete) => return true,
+            Ok(LeaseReply::Deliver { database, body }) => {
+                self.deliver(database, &body, Some(span)).await
+            }
+            Ok(LeaseReply::Answered(report)) => self.record_answer(report, began, Some(span)),
+            Ok(LeaseReply::Accepted | LeaseReply::NoClaim | LeaseReply::Granted(_)) => {}
+            Err(error) => self.warn_of_unfinished(error),
+        }
+        false
+    }
+
+    async fn deliver(&self, database: Database, body: &Bytes, span: Option<SpanId>) {
+        let began = self.worker.executor.clock().wall_micros();
+        match self.lease.deliver(database, body).await {
+            Ok(Some(report)) => self.record_answer(report, began, span),
+            Ok(None) => {}
+            Err(error) => self.warn_of_unfinished(error),
+        }
+    }
+
+    fn warn_of_unfinished(&self, error: CommandError) {
+        self.worker.log_limiter.warn(|| {
+            let (id, name, why) = (self.id.escape_debug(), self.name, error.into_text());
+            format!(
+                "{id}: the job \"{name}\" stays due, because its result could not be stored: {why}"
+            )
         });
-        ended.await.unwrap_or_else(|_| Err("the job thread has ended".into()))
     }
 
-    /// Renews the lease until `work` is done.
-    async fn while_leased<T>(&self, work: impl Future<Output = T>) -> T {
-        let JobTry { worker, key, name, id, lease, .. } = self;
-        let mut work = pin!(work);
-        let began = Instant::now();
-        let mut is_reported = false;
-        loop {
-            if let Ok(result) = timeout(LEASE / 3, &mut work).await {
-                return result;
+    fn log(&self, report: &TryReport, attempt: u64, reason: &str) {
+        let (id, name) = (self.id.escape_debug(), self.name);
+        let next = match report {
+            TryReport::Failed { pause_millis, .. } => {
+                format!(
+                    "will be retried in {:.1?}",
+                    std::time::Duration::from_millis(*pause_millis)
+                )
             }
-            let limit = worker.with_tries(name, |tries, _| tries.overdue_after());
-            if !is_reported && limit.is_some_and(|it| began.elapsed() > Duration::from_millis(it)) {
-                is_reported = true;
-                worker.log_limiter.warn(|| {
-                    let (id, seconds) = (id.escape_debug(), began.elapsed().as_secs());
-                    format!(
-                        "{id}: the job \"{name}\" has run for {seconds} s, which is unusually long"
-                    )
-                });
+            TryReport::Exhausted { .. } => "is now a dead letter".to_owned(),
+            TryReport::Interrupted => {
+                return log::warn!(
+                    "{id}: the job \"{name}\" is unfinished at the stop, and runs again"
+                );
             }
-            let next = worker.time_after(LEASE);
-            let renewal =
-                worker.executor.execute_on_key(key, jobs::postpone(key, lease.get(), next));
-            if let Ok(Reply::Bulk(_)) = renewal.await.map(Reply::from) {
-                lease.set(next);
-            }
-        }
+            TryReport::NotStarted | TryReport::Result(_) | TryReport::Finished => return,
+        };
+        self.worker.log_limiter.warn(|| {
+            let reason = reason.escape_debug();
+            format!("{id}: the job \"{name}\" failed (attempt {attempt}) and {next}: {reason}")
+        });
     }
 
-    /// Repeats the answer until the entity has closed the job, unless it expects none.
-    async fn answer(&self, body: &[u8]) -> Result<(), String> {
-        if !self.name.starts_with(jobs::NAME_PREFIX) {
-            return Ok(());
-        }
-        let executor = &self.worker.executor;
-        let entity = jobs::sender(self.id).as_bytes();
-        let key = self.job.database.key(entity);
-        let deadline = Instant::now() + ANSWER_TIME_MAX;
-        let mut pause = ANSWER_PAUSES.0;
-        loop {
-            let began = executor.clock().wall_micros();
-            let command = jobs::answer(entity, self.key, body);
-            let why = match executor.execute_on_key(&key, command).await {
-                Ok(Frame::Error(why)) => why,
-                Err(error) => error.into_text(),
-                Ok(reply) => {
-                    DeliveryReport::read(reply).into_iter().for_each(|it| self.record(it, began));
-                    return Ok(());
-                }
-            };
-            if Instant::now() + pause > deadline {
-                return Err(why.into());
-            }
-            sleep(pause).await;
-            pause = (pause * 2).min(ANSWER_PAUSES.1);
-        }
-    }
-
-    /// Records the span of the answer.
-    fn record(&self, DeliveryReport { outcome, letter }: DeliveryReport, began: u64) {
+    /// Records the span of the answer. `span` is that of the try, if it has run here.
+    fn record_answer(
+        &self,
+        DeliveryReport { outcome, letter }: DeliveryReport,
+        began: u64,
+        span: Option<SpanId>,
+    ) {
         let JobWorker { node, executor, .. } = self.worker;
         let is_handled = outcome == DeliveryOutcome::Handled;
         node.transactions.spans.record(Span {
             id: letter.span,
-            parent: self.job.span,
+            parent: span.unwrap_or(letter.parent),
             kind: DeliveryKind::Answer,
             from: jobs::address(self.name) + self.id,
             to: jobs::sender(self.id).to_owned(),
@@ -225,46 +271,5 @@ impl JobTry<'_> {
             took: executor.clock().wall_micros().saturating_sub(began),
             request: None,
         });
-    }
-
-    fn count(&self, end: TryEnd) {
-        self.worker.with_tries(self.name, |tries, now| tries.end(now, self.key, end));
-    }
-
-    fn finished(&self, outcome: SpanOutcome, reason: String) -> Conclusion {
-        let has_succeeded = outcome == SpanOutcome::Handled;
-        self.count(if has_succeeded { TryEnd::Succeeded } else { TryEnd::Failed(None) });
-        Conclusion { outcome, reason, command: jobs::finish(self.key) }
-    }
-
-    fn failed(&self, JobError { reason, next }: JobError) -> Conclusion {
-        let JobTry { worker, key, name, id, .. } = self;
-        let attempt = self.attempt();
-        let pause = self.policy.pause_after(attempt, next, splitmix::nth(key.prefix(), attempt));
-        let next = pause.map(|pause| worker.time_after(pause));
-        self.count(TryEnd::Failed(next));
-        worker.log_limiter.warn(|| {
-            let next = pause.map_or("is now a dead letter".to_owned(), |pause| {
-                format!("will be retried in {pause:.1?}")
-            });
-            let (id, reason) = (id.escape_debug(), reason.escape_debug());
-            format!("{id}: the job \"{name}\" failed (attempt {attempt}) and {next}: {reason}")
-        });
-        let lease = self.lease.get();
-        let short = format!("{reason:.STORED_CHARS_MAX$}");
-        let (outcome, command) = match next {
-            Some(next) => (SpanOutcome::Failed, jobs::postpone_after(&short, key, lease, next)),
-            None => (SpanOutcome::DeadLetter, jobs::bury(key, lease, &short)),
-        };
-        Conclusion { outcome, reason, command }
-    }
-
-    fn interrupted(&self) -> Conclusion {
-        let (id, name) = (self.id.escape_debug(), self.name);
-        log::warn!("{id}: the job \"{name}\" is unfinished at the stop, and runs again");
-        self.count(TryEnd::Interrupted);
-        // A worker asks for a job with the lease 0, so the next try counts as this one.
-        let command = jobs::postpone(self.key, self.lease.get(), 0);
-        Conclusion { outcome: SpanOutcome::Failed, reason: "its node has stopped".into(), command }
     }
 }

@@ -1,8 +1,8 @@
-//! Work that is left at the end of a run fails it only if it waits for another program.
+//! Work that is left at the end of a run fails it, unless only timers cause it.
 
 use super::assert_fails;
 use crate::{
-    Cx, Handle, JobCx, entity,
+    Cx, Handle, JobCx, RetryPolicy, entity,
     harness::{Failure, Simulation, Version, ms},
 };
 use serde::{Deserialize, Serialize};
@@ -17,6 +17,8 @@ enum Place {
     WithJob,
     /// Keeps the entity busy, beside a timer that the run never reaches.
     Forever,
+    /// Starts a job with each of its timers.
+    JobsForever,
 }
 #[derive(Serialize, Deserialize)]
 struct Timeout;
@@ -30,6 +32,10 @@ fn place<E: entity::Takes<Timeout> + Handle<Timeout> + entity::Takes<Place> + Ha
     match place {
         Place::WithTimer => cx.after(ms(900_000), Timeout),
         Place::WithJob => cx.job("mail", ()),
+        Place::JobsForever => {
+            cx.job("mail", ());
+            cx.after(ms(200), Place::JobsForever);
+        }
         Place::Forever => {
             cx.set_timer("timeout", ms(900_000), Timeout);
             cx.after(ms(200), Place::Forever);
@@ -99,4 +105,29 @@ fn a_job_without_a_function_fails_the_run() {
 #[test]
 fn a_busy_program_with_a_future_timer_passes() {
     assert_eq!(run(&deploy(), Place::Forever), Ok(()));
+}
+
+/// Finishes a run whose job takes 300 ms, and then fails or not.
+fn finish_with_job(message: Place, result: Result<(), &'static str>) -> Result<(), Failure> {
+    let mail = move |(): (), _: JobCx| async move {
+        crate::harness::sleep(ms(300)).await;
+        result
+    };
+    let policy = RetryPolicy::forever().backoff(ms(60_000), ms(60_000));
+    let simulation = Simulation::new().with::<Order>().job("mail", mail).retry("mail", policy);
+    let mut t = simulation.time_limit(ms(1_000)).start(1)?;
+    let order = t.ring(5554).get::<Order>("a");
+    t.block_on(order.ask(message))?.unwrap();
+    t.finish().map(drop)
+}
+
+#[test]
+fn a_job_that_never_ends_fails_the_run() {
+    let expected = ["work is left", "the job \"mail\" of order/a", "a wrong address"];
+    assert_fails(finish_with_job(Place::WithJob, Err("a wrong address")), &expected);
+}
+
+#[test]
+fn the_jobs_of_a_timer_that_renews_itself_are_no_leftovers() {
+    assert_eq!(finish_with_job(Place::JobsForever, Ok(())), Ok(()));
 }

@@ -153,14 +153,17 @@ fn a_job_that_is_cancelled_in_the_outbox_never_runs() {
 }
 
 #[test]
-fn a_cancelled_job_gets_no_further_try_and_its_late_result_is_dropped() {
-    for plan in [Plan::AskForLaterTry, Plan::SucceedAfter(1_000)] {
+fn a_cancelled_job_gets_no_further_try_and_answers_with_a_late_result() {
+    let cancelled = Err((Cancelled, String::new(), 1));
+    for (plan, answer) in
+        [(Plan::AskForLaterTry, cancelled), (Plan::SucceedAfter(1_000), Ok("try 1".into()))]
+    {
         let mut t = start(simulation(), [Do::Start(plan)]);
         await_tries(&mut t, 1);
         ask(&mut t, Do::Cancel);
         ask(&mut t, Do::Cancel);
         t.advance(ms(5_000)).unwrap();
-        assert_eq!(answers(t), [Err((Cancelled, String::new(), 1))]);
+        assert_eq!(answers(t), [answer]);
         assert_eq!(tries(), 1);
     }
 }
@@ -189,14 +192,10 @@ fn an_answer_does_not_bring_back_an_entity_that_has_ended() {
 }
 
 #[test]
-fn the_first_result_wins_over_that_of_an_overlapping_try() {
-    let mut t = start(simulation(), [Do::Start(Plan::SucceedAfter(12_000))]);
-    await_tries(&mut t, 1);
-    // The leases of all nodes seem to have expired.
-    t.clock().advance(ms(60_000));
-    await_tries(&mut t, 2);
-    t.advance(ms(13_000)).unwrap();
-    assert_eq!(answers(t), [Ok("try 1".into())]);
+fn a_job_that_fails_to_the_end_fails_the_run() {
+    let failing = |policy| start(simulation().retry("work", policy), [Do::Start(Plan::Fail)]);
+    assert_fails(failing(RetryPolicy::default()).finish(), &["dead letter", "down"]);
+    assert_eq!(tries(), 12);
 }
 
 #[test]

@@ -40,7 +40,7 @@ const lists = ({ paused, timers, outgoing, subscriptions, jobs, warnings }) => [
   list("Subscriptions", subscriptions, ["Topic", "Message", "Position"], (subscription) => [
     code(subscription.topic), text(subscription.message), number(subscription.position)]),
   list("Open jobs", jobs, ["Job", "Key", "Input", "Due (UTC)"], (job) => [
-    text(job.name), code(job.key), job.payload ? payload(job.payload) : "–", job.due === null ? "–" : time(job.due)]),
+    text(job.name), code(job.key), job.payload ? payload(job.payload) : "–", job.node ? `running at node ${job.node}` : job.due === null ? "–" : time(job.due)]),
   ...warnings.map((warning) => el("p", { class: "hint" }, text(warning))),
 ];
 

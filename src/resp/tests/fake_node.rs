@@ -168,6 +168,7 @@ impl FakeNode {
             is_any_disk_full: Arc::new(|| false),
             transactions: TransactionDeps {
                 pages: None,
+                claimer: None,
                 spans: Default::default(),
                 execute: address.clone().recipient().into(),
                 leases: address.clone().recipient(),

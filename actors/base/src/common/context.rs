@@ -1,7 +1,7 @@
 //! Node context: the values that every actor of a node may need. It holds no actor's address.
 
 use super::{
-    admission::AdmissionControl, clock::Clock, current_ring::CurrentRing,
+    admission::AdmissionControl, claim_feed::ClaimFeed, clock::Clock, current_ring::CurrentRing,
     expiration_feed::ExpirationFeed, metrics::Metrics, peer_times::PeerTimes,
 };
 use futures::future::{Either, FutureExt, ready};
@@ -18,6 +18,7 @@ pub struct NodeContext {
     pub admission: AdmissionControl,
     pub peer_times: PeerTimes,
     pub expirations: ExpirationFeed,
+    pub claims: ClaimFeed,
     /// False in a simulation.
     pub has_threads: bool,
 }

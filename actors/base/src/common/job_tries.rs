@@ -17,6 +17,8 @@ pub struct JobTries {
     longest_success: u64,
     pub succeeded: u64,
     pub failed: u64,
+    /// The job threads that these jobs have blocked for a second or more.
+    pub blocked_threads: u64,
 }
 
 #[derive(Clone, Copy, Debug)]

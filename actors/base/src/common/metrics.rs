@@ -483,6 +483,7 @@ impl RoundClassifier {
             | Effect::Persist(_)
             | Effect::List { .. }
             | Effect::Expired(_)
+            | Effect::Claimed(..)
             | Effect::Note(_) => None,
         };
         if let Some(counter) = kind.and_then(|kind| metrics.rounds.get(kind)) {

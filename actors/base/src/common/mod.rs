@@ -5,6 +5,7 @@ pub mod awaited;
 pub mod build;
 pub mod busy_poll;
 pub mod cgroup;
+pub mod claim_feed;
 pub mod clock;
 pub mod context;
 pub mod current_ring;

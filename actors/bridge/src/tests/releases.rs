@@ -179,6 +179,18 @@ fn an_older_peer_is_refused_whatever_the_directory_says() {
 }
 
 #[test]
+fn the_previous_release_is_refused_once_a_newer_format_has_begun() {
+    run(async {
+        let net = MemoryNet::default();
+        let two = EarlierPeer::listen(&net, 2, 1).await;
+        let (one, inbox) = start(&net, &settings(1)).await;
+        inbox.set_stored_format(PREVIOUS + 1);
+        assert_refused(&one, &inbox, &two, PREVIOUS).await;
+        assert!(inbox.refusals()[0].contains("a newer data format has begun"));
+    });
+}
+
+#[test]
 fn a_peer_that_restarts_with_an_older_release_is_refused() {
     run(async {
         let net = MemoryNet::default();

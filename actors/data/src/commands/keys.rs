@@ -1,7 +1,8 @@
 //! Generic key commands: `DEL`, `RENAME`, `COPY`, `OBJECT`, `DUMP`, `RESTORE` and others.
 
 use super::{
-    SLOW_READ, SLOW_WRITE, arity_error, hashes, help, no_subcommand, sort, strings::native,
+    SLOW_READ, SLOW_WRITE, arity_error, entities::give_keys_to_claims, hashes, help, no_subcommand,
+    sort, strings::native,
 };
 use crate::{
     acl::KeyAccess,
@@ -84,6 +85,7 @@ fn count_over_keys(exec: &mut Execution, args: &[Bytes], command: &Command) -> C
 
 fn rename(exec: &mut Execution, args: &[Bytes], only_free: bool) -> CommandResult {
     let [_, from, to] = args else { return Err(arity_error(args).into()) };
+    give_keys_to_claims(exec, from)?;
     let live = exec.get(from)?.cloned().ok_or("ERR no such key")?;
     let taken = exec.exists(to)?;
     if only_free && taken {
@@ -119,6 +121,7 @@ fn copy(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     if from == to && other_database.is_none() {
         return Err(SAME_KEY.into());
     }
+    give_keys_to_claims(exec, from)?;
     let Some(live) = exec.get(from)?.cloned() else { return Ok(Frame::Int(0)) };
     let put = |exec: &mut Execution| {
         let free = replace || !exec.exists(to)?;
@@ -140,6 +143,7 @@ fn move_key(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     if exec.database()? == target {
         return Err(SAME_KEY.into());
     }
+    give_keys_to_claims(exec, key)?;
     let Some(live) = exec.get(key)?.cloned() else { return Ok(Frame::Int(0)) };
     if exec.within(target, |exec| exec.exists(key))? {
         return Ok(Frame::Int(0));
@@ -309,6 +313,14 @@ fn restore(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let content = match content.map_err(|error| format!("ERR {error}"))? {
         KeyData::Hash(hash) if hash.has_expiries() => {
             KeyData::Hash(Rc::new(hashes::restorable(exec, &hash)?))
+        }
+        KeyData::Entity(entity)
+            if (!entity.claims.is_empty() || entity.job_progress.is_some())
+                && exec.context().entities.forbids_leases() =>
+        {
+            return Err(
+                "ERR the key has data format 13: first start all nodes with the new program".into(),
+            );
         }
         other => other,
     };

@@ -1,7 +1,11 @@
 //! Jobs: work with external side effects that an entity requests. Their keys and their commands.
 //!
-//! The transaction that delivers a job's outgoing message stores the job under its own key, so each
-//! message makes exactly one job. A worker takes its lease, and deletes it when it has finished.
+//! The write that creates a job *claims* it for its own node, if that can start it at once. Otherwise
+//! the job is an outgoing message, whose delivery stores it under its own key, and a worker takes its
+//! [lease](super::leases).
+//!
+//! Until all nodes have data format 13, nothing is claimed, and a lease is *timed*: it is the job's
+//! due time, as in release 0.7.0.
 //!
 //! An entity that expects an answer lists the job as *open*. It takes an answer only while the job
 //! is open, and closes the job in the same write.
@@ -45,7 +49,7 @@ impl JobEnd {
         [Self::Succeeded, Self::Refused, Self::Exhausted, Self::ResultLost, Self::Cancelled];
 }
 
-/// The reply to [`postpone`].
+/// A job as its worker gets it with a lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeasedJob {
     /// That of the entity that expects the answer.
@@ -58,13 +62,23 @@ pub struct LeasedJob {
 }
 
 impl LeasedJob {
-    pub(crate) fn pack(job: &StoredJob) -> Value {
-        let mut to = Packer::with_capacity(job.input.len() + 32);
-        to.number(job.answer_to.as_ref().map_or(0, |it| it.database.number() as u64));
-        to.number(job.tries);
-        to.bytes(&job.input);
-        to.number(job.delivery.span.0);
-        to.number(job.delivery.parent.0);
+    pub(crate) fn of(job: &StoredJob) -> LeasedJob {
+        LeasedJob {
+            database: job.answer_to.as_ref().map_or(Database::ZERO, |it| it.database),
+            tries: job.tries,
+            input: job.input.clone(),
+            span: job.delivery.span,
+            parent: job.delivery.parent,
+        }
+    }
+
+    pub(crate) fn pack(&self) -> Value {
+        let mut to = Packer::with_capacity(self.input.len() + 32);
+        to.number(self.database.number() as u64);
+        to.number(self.tries);
+        to.bytes(&self.input);
+        to.number(self.span.0);
+        to.number(self.parent.0);
         to.into_value()
     }
 
@@ -162,7 +176,7 @@ pub fn answer_body(job: &[u8], end: JobEnd, payload: &[u8], tries: u64) -> Bytes
     body.into_bytes()
 }
 
-/// Builds the command that takes or renews a job's lease until `next`. It succeeds if the lease has
+/// Builds the command that takes or renews a timed lease until `next`. It succeeds if the lease has
 /// ended or still equals `lease`, the time that the caller set last. The reply is a [`LeasedJob`],
 /// or nil if the job is finished or leased to another worker.
 #[must_use]
@@ -180,8 +194,8 @@ pub fn postpone_after(error: &str, key: &Key, lease: WallMillis, next: WallMilli
     Command::Call(TypedCommand::new(&args, 0))
 }
 
-/// Builds the command that turns a job into a dead letter, if its lease still equals `lease`. A
-/// `lease` of 0 matches any. The reply is a [report](super::DeliveryReport), or 0.
+/// Builds the command that turns a job into a dead letter, if its timed lease still equals
+/// `lease`. A `lease` of 0 matches any lease or claim. The reply is a [report](super::DeliveryReport), or 0.
 #[must_use]
 pub fn bury(key: &Key, lease: WallMillis, reason: &str) -> Command {
     let lease = lease.to_string();
@@ -196,8 +210,8 @@ pub fn answer(entity: &[u8], job: &[u8], body: &[u8]) -> Command {
     Command::Call(TypedCommand::new(&[ANSWER.as_bytes(), entity, job, body], 0))
 }
 
-/// Builds the command that deletes a job after its answer, unless a restore has written it meanwhile.
-/// The restored entity would wait for it.
+/// Builds the command that deletes a job with a timed lease after its answer, unless a restore has
+/// written it meanwhile. The restored entity would wait for it.
 #[must_use]
 pub fn finish(job: &Key) -> Command {
     Command::Call(TypedCommand::new(&[FINISH.as_bytes(), job], 0))

@@ -20,6 +20,7 @@ pub mod field_digest;
 pub mod heads;
 pub(crate) mod invocation;
 pub mod jobs;
+pub mod leases;
 pub mod observer;
 pub mod pause;
 pub mod producer;
@@ -98,7 +99,7 @@ pub(crate) const DELIVER: &str = "entity|deliver";
 pub const STATE: &str = "entity|state";
 /// `KEY [TABLE POSITION COUNT]`: see [`tables`] and [`rows`].
 pub(crate) const ROWS: &str = "entity|rows";
-/// Takes or renews a worker's lease on a job. Arguments: `KEY LEASE NEXT [ERROR]`; see [`jobs::postpone`].
+/// Takes or renews a timed lease on a job. Arguments: `KEY LEASE NEXT [ERROR]`; see [`jobs::postpone`].
 pub(crate) const POSTPONE: &str = "entity|putoff";
 
 #[must_use]

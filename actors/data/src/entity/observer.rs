@@ -13,6 +13,8 @@ use std::{
 
 /// Milliseconds between the tries of a held message.
 const HOLD_INTERVAL: WallMillis = 50;
+/// The same for a stopped timer.
+const STOPPED_FOR: WallMillis = 24 * 3_600_000;
 
 /// A message to an entity or a topic.
 #[derive(Clone, Debug)]
@@ -93,6 +95,9 @@ pub trait MessageObserver {
     /// Is called before each try of a stored message or a timer.
     fn is_held(&self, message: &ObservedMessage) -> bool;
 
+    /// Whether no timer may fire any more, because the simulation only finishes its work.
+    fn has_stopped_timers(&self) -> bool;
+
     /// A command has appended a message to a topic. It may not commit.
     fn published(&self, message: &ObservedMessage);
 }
@@ -121,6 +126,18 @@ pub(crate) fn held_until(
     message: impl FnOnce() -> ObservedMessage,
 ) -> Option<WallMillis> {
     observer()?.is_held(&message()).then_some(now - now % HOLD_INTERVAL + HOLD_INTERVAL)
+}
+
+/// Like [`held_until`], for a timer or a scheduled end.
+#[inline]
+pub(crate) fn timer_held_until(
+    now: WallMillis,
+    message: impl FnOnce() -> ObservedMessage,
+) -> Option<WallMillis> {
+    if observer()?.has_stopped_timers() {
+        return Some(now.saturating_add(STOPPED_FOR));
+    }
+    held_until(now, message)
 }
 
 #[inline]

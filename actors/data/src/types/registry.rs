@@ -2,7 +2,7 @@
 
 use super::{
     MessageStats, StoredEntity,
-    entity::{OutgoingMessage, Timer},
+    entity::{ClaimerSlot, JobClaimer, OutgoingMessage, Timer},
     span_id::SpanId,
     tables::{LoadedRows, RowQuery, TableChanges},
 };
@@ -276,11 +276,13 @@ impl EntityType {
 pub struct EntityTypes {
     table: Option<&'static BTreeMap<&'static str, EntityType>>,
     waiter: Waiter,
+    claimer: Option<&'static ClaimerSlot>,
 }
 
 impl EntityTypes {
     /// The empty registry.
-    pub const NONE: EntityTypes = EntityTypes { table: None, waiter: Waiter::Unlimited };
+    pub const NONE: EntityTypes =
+        EntityTypes { table: None, waiter: Waiter::Unlimited, claimer: None };
 
     /// Builds a registry. Its memory is never freed.
     ///
@@ -308,7 +310,7 @@ impl EntityTypes {
             }
         }
         let table = (!table.is_empty()).then(|| &*Box::leak(Box::new(table)));
-        Ok(EntityTypes { table, waiter: Waiter::Unlimited })
+        Ok(EntityTypes { table, ..EntityTypes::NONE })
     }
 
     /// Limits how long handlers may block a node's shared threads.
@@ -323,6 +325,21 @@ impl EntityTypes {
         let waiter =
             if self.waiter == Waiter::Thread { Waiter::ThreadInDoubt } else { self.waiter };
         EntityTypes { waiter, ..self }
+    }
+
+    /// Returns a copy whose handlers' jobs are claimed for the worker in `slot`.
+    #[must_use]
+    pub fn with_claimer(self, slot: Option<&'static ClaimerSlot>) -> EntityTypes {
+        EntityTypes { claimer: slot, ..self }
+    }
+
+    pub(crate) fn claimer(self) -> Option<Arc<dyn JobClaimer>> {
+        self.claimer?.get()
+    }
+
+    /// Whether this is a node with a peer that may not read claims and leases.
+    pub(crate) fn forbids_leases(self) -> bool {
+        self.claimer.is_some_and(|slot| !slot.has_leases())
     }
 
     /// Returns who has to wait while a handler runs.

@@ -179,25 +179,27 @@ pub(crate) struct EntityMarker {
     pub(crate) is_compact: bool,
     /// From data format 12 on.
     pub(crate) has_idempotency_tables: bool,
+    /// From data format 13 on, and only in the compact form.
+    pub(crate) has_leases: bool,
 }
 
 impl EntityMarker {
-    pub(crate) const ALL: [EntityMarker; 4] = [
-        EntityMarker { is_compact: false, has_idempotency_tables: false },
-        EntityMarker { is_compact: true, has_idempotency_tables: false },
-        EntityMarker { is_compact: false, has_idempotency_tables: true },
-        EntityMarker { is_compact: true, has_idempotency_tables: true },
-    ];
-
     pub(crate) fn encode(self) -> [u8; 2] {
-        [0x80 | u8::from(self.is_compact) | u8::from(self.has_idempotency_tables) << 1, 0]
+        let EntityMarker { is_compact, has_idempotency_tables: has_tables, has_leases } = self;
+        [0x80 | u8::from(is_compact) | u8::from(has_tables) << 1 | u8::from(has_leases) << 2, 0]
     }
 
     /// Returns the marker of an encoded entity, and the bytes behind it.
     #[inline]
     pub(crate) fn split(stored: &[u8]) -> Option<(EntityMarker, &[u8])> {
         let (bytes, rest) = stored.get(size_of::<WallMillis>()..)?.split_first_chunk()?;
-        Some((EntityMarker::ALL.into_iter().find(|marker| marker.encode() == *bytes)?, rest))
+        let [flags @ (0x80..=0x83 | 0x85 | 0x87), 0] = *bytes else { return None };
+        let marker = EntityMarker {
+            is_compact: flags & 1 != 0,
+            has_idempotency_tables: flags & 2 != 0,
+            has_leases: flags & 4 != 0,
+        };
+        Some((marker, rest))
     }
 }
 

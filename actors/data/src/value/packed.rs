@@ -90,6 +90,10 @@ impl Unpacker {
         is_next
     }
 
+    pub(crate) fn unread(&self) -> &[u8] {
+        &self.0
+    }
+
     /// Returns the unread input.
     #[must_use]
     pub fn rest(self) -> Bytes {

@@ -246,7 +246,10 @@ impl RangeChain {
                 }
                 // Tracing covers only client requests, so the register's trace events are dropped.
                 // A configuration has no expiry.
-                Effect::List { .. } | Effect::Note(_) | Effect::Expired(_) => {}
+                Effect::List { .. }
+                | Effect::Note(_)
+                | Effect::Expired(_)
+                | Effect::Claimed(..) => {}
             }
         }
     }

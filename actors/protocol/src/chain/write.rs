@@ -26,6 +26,7 @@ use crate::{
     time::Time,
 };
 use simpledynamo_data::value::field_expiry::Expirations;
+use simpledynamo_data::{entity::leases, value::Value};
 use std::{collections::VecDeque, time::Duration};
 
 /// Limit on requests per range that wait for a working chain. Further ones are refused.
@@ -67,6 +68,8 @@ pub(super) struct Unacked {
     has_pages: bool,
     /// At the head: the expirations in these writes, each with the stamp of its write.
     expirations: Vec<(Stamp, Expirations)>,
+    /// The oldest and the newest of the entity's headers with claims, each with its stamp.
+    claims: Vec<(Stamp, Value)>,
 }
 
 impl Unacked {
@@ -244,6 +247,13 @@ impl RangeChain {
             stored
         };
         let stamp = stamp_of(record.as_ref());
+        // A chain that has lost its other members has yet to confirm its epoch.
+        if self.replicas.len() == 1
+            && let Some(header) =
+                record.as_ref().and_then(|it| leases::header_with_claims(key, &it.datum))
+        {
+            io.out.push(Effect::Claimed(key.clone(), header.clone()));
+        }
         self.forward(core, key.clone(), record, answers, io);
         if let Some(stamp) = stamp.filter(|_| !expirations.is_empty()) {
             match self.unacked.get_mut(key) {
@@ -270,15 +280,27 @@ impl RangeChain {
     ) {
         let now = io.now.mono;
         let has_pages = record.as_ref().is_some_and(|record| !record.new_pages().is_empty());
+        let claims = record.as_ref().and_then(|record| {
+            Some((record.stamp, leases::header_with_claims(&key, &record.datum)?.clone()))
+        });
         let Some(to) = self.state.config.after(core.me) else {
             self.send_answers(core, answers, io);
-            self.page_acks.is_urgent |= has_pages;
+            self.page_acks.is_urgent |= has_pages || claims.is_some();
             return self.acknowledge(core, key, stamp_of(record.as_ref()), io);
         };
         let stamp = stamp_of(record.as_ref());
-        let empty =
-            Unacked { stamp, answers: Vec::new(), sent: now, has_pages, expirations: Vec::new() };
-        let unacked = self.unacked.entry(key.clone()).or_insert(empty);
+        let unacked = self.unacked.entry(key.clone()).or_insert_with(|| Unacked {
+            stamp,
+            answers: Vec::new(),
+            sent: now,
+            has_pages,
+            expirations: Vec::new(),
+            claims: Vec::new(),
+        });
+        if let Some(claims) = claims {
+            unacked.claims.truncate(1);
+            unacked.claims.push(claims);
+        }
         if stamp > unacked.stamp {
             (unacked.stamp, unacked.has_pages) = (stamp, has_pages);
         }
@@ -371,6 +393,13 @@ impl RangeChain {
         for (key, stamp) in acked.entries {
             if let Some(unacked) = self.unacked.get_mut(&key) {
                 unacked.report_expirations(stamp, io);
+                self.page_acks.is_urgent |= !unacked.claims.is_empty();
+                let chosen = unacked.claims.extract_if(.., |(claimed, _)| Some(*claimed) <= stamp);
+                if let Some((_, header)) = chosen.last()
+                    && self.state.config.head() == Some(core.me)
+                {
+                    io.out.push(Effect::Claimed(key.clone(), header));
+                }
             }
             if self.unacked.get(&key).is_some_and(|unacked| unacked.stamp <= stamp)
                 && let Some(Unacked { stamp: Some(stamp), has_pages: true, .. }) =

@@ -64,7 +64,11 @@ pub struct Condition {
 
 /// The newest data format that this version reads. Each format includes the earlier ones. Release
 /// 0.7.0 uses all its features only beside nodes that report at least 17.
-pub const DATA_FORMAT: u32 = 17;
+pub const DATA_FORMAT: u32 = 18;
+
+/// The format from which jobs have claims, and leases that name their tries. In a data directory,
+/// it is format 13.
+pub const JOB_LEASES_FORMAT: u32 = 18;
 
 /// The state of a node's disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]

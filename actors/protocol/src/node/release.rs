@@ -1,11 +1,12 @@
 //! Release check: a running node mixes only with its own release and the previous one.
 //!
 //! Releases 0.4 to 0.7 have the same handshake, and differ in the data format of their
-//! [status](crate::message::status). A peer with that handshake is accepted if both of these hold:
+//! [status](crate::message::status). A peer with that handshake is accepted if all of these hold:
 //!
 //! 1. Its running incarnation has reported the format of the [previous release](PREVIOUS_RELEASE).
 //! 2. Every node of the ring has reached that format. Otherwise the peer would pass this node's
 //!    records on to a node that cannot read them.
+//! 3. It reads the format that has begun in the cluster.
 
 use crate::ring::{NodeId, Ring};
 use std::{
@@ -41,6 +42,7 @@ impl fmt::Display for UpgradeAdvice {
 pub enum ReleaseRefusal {
     TooOld(NodeId),
     NotSeen(NodeId),
+    Downgraded(NodeId),
 }
 
 impl fmt::Display for ReleaseRefusal {
@@ -50,6 +52,11 @@ impl fmt::Display for ReleaseRefusal {
             ReleaseRefusal::TooOld(node) => {
                 write!(f, "node {node} runs a release before {previous}; {UpgradeAdvice}")
             }
+            ReleaseRefusal::Downgraded(node) => write!(
+                f,
+                "node {node} runs {previous}, but a newer data format has begun; start that node \
+                 with the new program"
+            ),
             ReleaseRefusal::NotSeen(node) => write!(
                 f,
                 "nodes of {previous} are refused until node {node} has been seen with {previous} or \
@@ -99,15 +106,18 @@ impl ReleaseTable {
         ring: &Ring,
         stored_format: u32,
     ) -> ReleaseVerdict {
-        if self.0.get(&peer).is_none_or(|known| known.incarnation != incarnation) {
+        let Some(known) = self.0.get(&peer).filter(|known| known.incarnation == incarnation) else {
             return ReleaseVerdict::AwaitStatus;
-        }
+        };
+        let begun_format = stored_format.max(ring.map().data_format);
+        let is_downgraded = known.data_format < begun_format;
         // The directory only vouches for a node that this node has not seen since its start.
-        let is_vouched = stored_format.max(ring.map().data_format) >= PREVIOUS_RELEASE.data_format;
+        let is_vouched = begun_format >= PREVIOUS_RELEASE.data_format;
         let nodes = std::iter::once(peer).chain(ring.nodes().filter(|node| *node != me));
         let refusal = nodes
             .filter_map(|node| self.refusal_of(node))
-            .find(|refusal| matches!(refusal, ReleaseRefusal::TooOld(_)) || !is_vouched);
+            .find(|refusal| matches!(refusal, ReleaseRefusal::TooOld(_)) || !is_vouched)
+            .or(is_downgraded.then_some(ReleaseRefusal::Downgraded(peer)));
         self.0.entry(peer).and_modify(|known| known.refusal = refusal);
         refusal.map_or(ReleaseVerdict::Accept, ReleaseVerdict::Refuse)
     }

@@ -51,6 +51,7 @@ impl Replica {
                 | Effect::Begin { .. }
                 | Effect::List { .. }
                 | Effect::Expired(_)
+                | Effect::Claimed(..)
                 | Effect::Note(_) => {}
             }
         }
@@ -128,7 +129,9 @@ fn names(effects: &Effects) -> Vec<&'static str> {
             Effect::Persist(Write::Pages(..)) => "pages",
             Effect::Send { message, .. } => message.name(),
             Effect::Begin { .. } => "begin",
-            Effect::List { .. } | Effect::Expired(_) | Effect::Note(_) => "note",
+            Effect::List { .. } | Effect::Expired(_) | Effect::Claimed(..) | Effect::Note(_) => {
+                "note"
+            }
         })
         .collect()
 }

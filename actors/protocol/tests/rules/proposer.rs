@@ -134,6 +134,7 @@ impl Fixture {
                 Effect::List { .. } | Effect::Note(_) => {}
                 Effect::Begin { .. } => self.begins += 1,
                 Effect::Expired(keys) => self.expirations += keys.len(),
+                Effect::Claimed(..) => {}
                 Effect::Persist(_) => unreachable!("coordinators write nothing"),
             }
         }

@@ -81,7 +81,7 @@ impl Strategy for Register {
                 node.state.acceptor.begin(&key, above, node.rows.get(&key), &mut out);
                 cluster.apply(id, out);
             }
-            Effect::List { .. } | Effect::Expired(_) | Effect::Note(_) => {}
+            Effect::List { .. } | Effect::Expired(_) | Effect::Claimed(..) | Effect::Note(_) => {}
             other => unreachable!("only chains produce {other:?}"),
         }
     }

@@ -406,7 +406,7 @@ impl Node {
             match effect {
                 Effect::Persist(write) => self.disk.write(write, origin),
                 Effect::Send { to, message } => self.release(to, message, cx),
-                Effect::Expired(_) => {}
+                Effect::Expired(_) | Effect::Claimed(..) => {}
                 Effect::Begin { .. } | Effect::List { .. } | Effect::Note(_) => {
                     unreachable!("replicas do not begin ballots")
                 }
@@ -558,7 +558,10 @@ impl Node {
                     cx.out.push(Output::Send { to, message });
                 }
                 Effect::Begin { key, above } => self.begin(&key, above, cx),
-                Effect::List { .. } | Effect::Expired(_) | Effect::Note(_) => {}
+                Effect::List { .. }
+                | Effect::Expired(_)
+                | Effect::Claimed(..)
+                | Effect::Note(_) => {}
                 Effect::Persist(_) => unreachable!("coordinators write nothing"),
             }
         }

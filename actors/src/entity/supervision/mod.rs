@@ -30,7 +30,7 @@ mod watchdog;
 
 pub use crate::common::threads::STACK_BYTES;
 pub use policy::{DryRuns, Policy, SelfRestart};
-pub use watchdog::{Culprit, Watched, last_culprit};
+pub use watchdog::{CrashedJob, Culprit, Watched, last_culprit};
 
 use crate::common::{handler_slots, log_limit::LogLimiter, silent_peers::is_wary, turn_budget};
 use background::{ThreadOutcome, run_on_thread};
@@ -104,6 +104,10 @@ pub(super) fn supervise(
 ) -> Result<Handled, HandlingError> {
     while watchdog::crashed_thread().is_some() {
         // No thread or sandbox can start until the process has restarted. The peers take over.
+        if watchdog::has_job_crashed() && handling.waiter != Waiter::Caller {
+            // The node's thread has yet to bury that job.
+            return Err(HandlingError::Slow);
+        }
         std::thread::park();
     }
     let record = handling.message.figures.variants.of(variant_of(handling.body, handling.form));

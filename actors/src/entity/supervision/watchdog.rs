@@ -22,8 +22,8 @@ use std::{
     process::{self, Command},
     ptr,
     sync::{
-        Arc, LazyLock, Once, Weak,
-        atomic::{AtomicUsize, Ordering::SeqCst},
+        Arc, LazyLock, Once, OnceLock, Weak,
+        atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
         mpsc,
     },
     thread,
@@ -40,6 +40,9 @@ const ALARM_TICKS: u32 = 3;
 /// A crashed node stays silent for this long, so that its peers suspect it before its clients lose
 /// their connections and resend the message there.
 const SUSPICION_DELAY: Duration = Duration::from_millis(500);
+/// After the crash of a job, the restart waits this many further ticks for the job's burial. Its lease
+/// ends with this process, and another node would then run it.
+const BURIAL_TICKS: u32 = 30;
 /// The process ends after this many seconds if the crashed thread's locks prevent a restart.
 const RESTART_SECONDS: u32 = 10;
 const SIGNAL_STACK_BYTES: usize = 64 * 1024;
@@ -91,11 +94,40 @@ struct Ticks {
 static THREADS: Mutex<Vec<Weak<Mutex<ThreadActivity>>>> = Mutex::new(Vec::new());
 /// The id of the thread that has crashed, or 0.
 static CRASHED: AtomicUsize = AtomicUsize::new(0);
+/// Whether that thread has run a job.
+static HAS_JOB_CRASHED: AtomicBool = AtomicBool::new(false);
+static CRASHED_JOB: OnceLock<CrashedJob> = OnceLock::new();
+
+/// The job for which this process is about to restart.
+#[derive(Debug)]
+pub struct CrashedJob {
+    pub key: String,
+    is_buried: AtomicBool,
+}
+
+impl CrashedJob {
+    #[must_use]
+    pub fn current() -> Option<&'static CrashedJob> {
+        CRASHED_JOB.get()
+    }
+
+    /// Continues a sentence whose subject is the job.
+    #[must_use]
+    pub fn reason(&self) -> &'static str {
+        CRASH
+    }
+
+    /// Lets the restart go on.
+    pub fn note_buried(&self) {
+        self.is_buried.store(true, SeqCst);
+    }
+}
 
 thread_local! {
     static ACTIVITY: OnceCell<(Arc<Mutex<ThreadActivity>>, SignalStack)> = const { OnceCell::new() };
     /// A copy of `is_running` that the signal handler can read.
     static IS_WATCHED: Cell<bool> = const { Cell::new(false) };
+    static IS_JOB_THREAD: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Marks the current thread as running a user's code, until it is dropped.
@@ -114,6 +146,7 @@ impl Watched {
     /// Watches for a crash of the job with this key.
     #[must_use]
     pub fn job(key: &str) -> Watched {
+        IS_JOB_THREAD.set(true);
         Watched::begin([key, "", ""], "", None)
     }
 
@@ -170,6 +203,10 @@ pub(super) fn crashed_thread() -> Option<usize> {
     Some(CRASHED.load(SeqCst)).filter(|thread| *thread != 0)
 }
 
+pub(super) fn has_job_crashed() -> bool {
+    HAS_JOB_CRASHED.load(SeqCst)
+}
+
 /// The key and the message of each handler that blocks a node's thread.
 pub(super) fn blocking_handlers() -> Vec<(String, &'static str)> {
     let threads = Vec::from_iter(THREADS.lock().iter().filter_map(Weak::upgrade));
@@ -223,6 +260,7 @@ pub(super) fn start() {
 extern "C" fn on_abort(signal: i32) {
     if IS_WATCHED.get() {
         alarm::set(RESTART_SECONDS);
+        HAS_JOB_CRASHED.store(IS_JOB_THREAD.get(), SeqCst);
         CRASHED.store(platform::thread_id(), SeqCst);
         loop {
             unistd::pause();
@@ -238,12 +276,16 @@ extern "C" fn on_abort(signal: i32) {
 fn watch() {
     loop {
         thread::sleep(TICK);
-        for activity in THREADS.lock().iter().filter_map(Weak::upgrade) {
-            let mut activity = activity.lock();
+        let threads = Vec::from_iter(THREADS.lock().iter().filter_map(Weak::upgrade));
+        for shared in threads {
+            let mut activity = shared.lock();
             let policy = Policy::current().self_restart;
             if activity.thread == CRASHED.load(SeqCst) {
-                thread::sleep(SUSPICION_DELAY);
-                restart(&activity, CRASH);
+                let key = activity.key.clone();
+                // The node's thread may need the lock until it has buried a job.
+                drop(activity);
+                delay_restart(key);
+                restart(&shared.lock(), CRASH);
             }
             let (thread, is_running) = (activity.thread, activity.is_running);
             let Some(Ticks { blocked, busy }) = activity.ticks.as_mut().filter(|_| is_running)
@@ -269,6 +311,17 @@ fn watch() {
             }
         }
         sandbox::tidy();
+    }
+}
+
+fn delay_restart(key: String) {
+    let is_buried = AtomicBool::new(false);
+    let job = has_job_crashed().then(|| CRASHED_JOB.get_or_init(|| CrashedJob { key, is_buried }));
+    thread::sleep(SUSPICION_DELAY);
+    for _ in 0..BURIAL_TICKS {
+        if job.is_some_and(|job| !job.is_buried.load(SeqCst)) {
+            thread::sleep(TICK);
+        }
     }
 }
 

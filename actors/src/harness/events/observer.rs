@@ -100,6 +100,7 @@ pub(in crate::harness) struct EventLog {
     /// A released hold leaves `None`, so that the indexes stay valid.
     pub(super) holds: Vec<Option<HoldRule>>,
     pub(in crate::harness) error: Option<String>,
+    pub(in crate::harness) has_stopped_timers: bool,
     pub(super) types: SharedTypes,
     wire: Rc<RefCell<Wire>>,
     /// The node that is being polled.
@@ -119,6 +120,7 @@ impl EventLog {
     pub(in crate::harness) fn new(wire: Rc<RefCell<Wire>>) -> EventLog {
         EventLog {
             is_on: false,
+            has_stopped_timers: false,
             events: Vec::new(),
             crashes: Vec::new(),
             holds: Vec::new(),
@@ -138,7 +140,7 @@ impl EventLog {
     pub(in crate::harness) fn poll(log: &Rc<RefCell<EventLog>>, node: &mut SimNode) -> bool {
         // A restart may have given the node another version of the program.
         log.borrow().types.borrow_mut().add_entities(node.settings.entities);
-        if !log.borrow().is_on {
+        if !log.borrow().is_on && !log.borrow().has_stopped_timers {
             return node.poll();
         }
         log.borrow_mut().running = Some(node.id());
@@ -389,6 +391,10 @@ struct SharedLog(Rc<RefCell<EventLog>>);
 impl MessageObserver for SharedLog {
     fn is_held(&self, message: &ObservedMessage) -> bool {
         self.0.borrow_mut().hold_at_sender(std::slice::from_ref(message)).is_some()
+    }
+
+    fn has_stopped_timers(&self) -> bool {
+        self.0.borrow().has_stopped_timers
     }
 
     fn published(&self, message: &ObservedMessage) {

@@ -17,7 +17,7 @@ mod refill;
 
 pub(crate) use refill::{RefillTimers, refill_on_demand};
 
-use super::subscription_index::SubscriptionIndex;
+use super::{lease_index::LeaseIndex, subscription_index::SubscriptionIndex};
 use crate::{
     common::memory::MemoryMeters,
     storage::{ListedRow, Store, StoreError},
@@ -51,9 +51,10 @@ struct TimerTable {
     changed: Notify,
     refill_needed: Notify,
     subscriptions: SubscriptionIndex,
+    leases: LeaseIndex,
     /// The jobs whose offers workers have returned.
     declined: Mutex<Vec<Key>>,
-    /// The possible subscribers that the startup scan has found.
+    /// The keys with leases and the possible subscribers that the startup scan has found.
     unread: Mutex<Vec<Key>>,
 }
 
@@ -114,24 +115,30 @@ impl TimerIndex {
     /// Adds a row of the startup scan.
     pub(super) fn add_listed(&self, listed: &ListedRow) {
         self.change(&listed.row.key, None, listed.due_at, None);
-        if listed.may_subscribe {
+        if listed.may_subscribe || listed.has_leases {
             self.0.unread.lock().push(listed.row.key.clone());
         }
     }
 
-    /// Reads the subscriptions after the startup scan, which shows no values.
-    pub(super) fn load_subscriptions(&self, store: &dyn Store) -> Result<(), StoreError> {
+    /// Reads the subscriptions and leases after the startup scan, which shows no values.
+    pub(super) fn load_unread(&self, store: &dyn Store) -> Result<(), StoreError> {
         self.0.entities.lock().end_scan();
         let unread = std::mem::take(&mut *self.0.unread.lock());
         for key in &unread {
             let record = store.get(key)?;
-            self.0.subscriptions.change(key, record.as_ref().map(|record| &record.datum));
+            let stored = record.as_ref().map(|record| &record.datum);
+            self.0.subscriptions.change(key, stored);
+            self.0.leases.change(key, None, stored);
         }
         Ok(())
     }
 
     pub(crate) fn subscriptions(&self) -> &SubscriptionIndex {
         &self.0.subscriptions
+    }
+
+    pub(crate) fn leases(&self) -> &LeaseIndex {
+        &self.0.leases
     }
 
     /// Takes some of the entities that have become due, have changed, or are no longer due. If more
@@ -281,7 +288,7 @@ mod tests {
         };
         store.list(0, u64::MAX, &mut visit).unwrap();
         assert_eq!(*index.0.unread.lock(), [Key::from("e/subscriber")]);
-        index.load_subscriptions(&store).unwrap();
+        index.load_unread(&store).unwrap();
         assert_eq!(index.subscriptions().take_changes().len(), 1);
     }
 }

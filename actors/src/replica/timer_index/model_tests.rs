@@ -106,7 +106,7 @@ impl Trial {
             ControlFlow::Continue(())
         };
         self.store.list(0, u64::MAX, &mut visit).unwrap();
-        self.index.load_subscriptions(&self.store).unwrap();
+        self.index.load_unread(&self.store).unwrap();
         self.outbox.clear();
         self.suspect.clear();
         self.recovered = (self.model.clone(), Instant::now());

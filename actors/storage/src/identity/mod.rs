@@ -20,10 +20,14 @@ mod founding;
 
 use super::{
     IdentityLocation, MarkState, StoreError,
-    identity_file::{DIRECTORY_FORMAT, Hex, IdentityFile, LossNotices, Peer, StoredFounding},
+    identity_file::{
+        DIRECTORY_FORMAT, DIRECTORY_FORMAT_MAX, Hex, IdentityFile, LossNotices, Peer,
+        StoredFounding,
+    },
 };
 use simpledynamo_base::settings::Durability;
 use simpledynamo_protocol::{
+    message::status::JOB_LEASES_FORMAT,
     node::incarnation::{Incarnations, PeerIncarnations, PeerRecollection, next_incarnation},
     ring::{NodeId, Ring},
 };
@@ -250,7 +254,12 @@ impl Identity {
 
     /// Persists that all nodes support this data format version.
     pub fn allow_data_format(&mut self, version: u32) -> Result<(), StoreError> {
-        self.change(|file| file.contents = file.contents.max(version))
+        self.change(|file| {
+            file.contents = file.contents.max(version);
+            if version >= JOB_LEASES_FORMAT {
+                file.format = DIRECTORY_FORMAT_MAX;
+            }
+        })
     }
 
     /// Returns the stored ring map, if the ring has changed or this node has joined it.

@@ -4,6 +4,7 @@
 use simpledynamo_base::settings::Durability;
 use simpledynamo_protocol::{
     effect::Write,
+    message::status::JOB_LEASES_FORMAT,
     node::incarnation::{PeerIncarnations, PeerRecollection},
     ring::NodeId,
 };
@@ -255,9 +256,19 @@ fn an_older_format_is_raised_to_12_and_a_newer_one_is_refused() {
         node.identity.stop_clean().unwrap();
         assert!(is_current(), "format {format}");
     }
-    set_format(13);
+    set_format(14);
     let error = NodeStore::open(dir.path(), &expected()).err().unwrap();
-    assert!(matches!(error, StoreError::TooNew { format: 13, .. }), "{error}");
+    assert!(matches!(error, StoreError::TooNew { format: 14, .. }), "{error}");
+}
+
+#[test]
+fn format_13_begins_when_all_nodes_read_it() {
+    let dir = tempfile::tempdir().unwrap();
+    for (allowed, format) in [(JOB_LEASES_FORMAT - 1, 12), (JOB_LEASES_FORMAT, 13), (0, 13)] {
+        open_node(dir.path()).identity.allow_data_format(allowed).unwrap();
+        let text = fs::read_to_string(dir.path().join("identity.toml")).unwrap();
+        assert!(text.contains(&format!("\nformat = {format}\n")), "{text}");
+    }
 }
 
 #[test]

@@ -7,11 +7,17 @@ use simpledynamo_data::{
     entity::{
         EntitySnapshot,
         jobs::{self, JobEnd, LeasedJob},
+        leases::{
+            Claim, ClaimerSlot, JobClaimer, LeaseExpiry, LeaseReply, LeaseRequest, LeaseTerms,
+            TryId, TryReport,
+        },
         state,
     },
     frame::Frame,
+    types::StoredEntity,
     value::{Key, database::Database},
 };
+use std::sync::Arc;
 
 const KEY: &[u8] = b"owner/a";
 
@@ -176,4 +182,126 @@ fn a_job_without_space_for_its_error_still_backs_off() {
     keys.execute(&args_of(jobs::postpone(&job, 0, 9))).unwrap();
     keys.execute(&args_of(jobs::postpone_after(&"e".repeat(1_000), &job, 9, 77))).unwrap();
     assert_eq!(keys.stored[&job].0.due_at(), Some(77));
+}
+
+fn terms(number: u64) -> LeaseTerms {
+    LeaseTerms { id: TryId { node: 1, incarnation: 1, number }, tries_max: 9, grace_millis: 0 }
+}
+
+fn request(keys: &mut Keys, at: &Key, job: &Key, request: LeaseRequest) -> LeaseReply {
+    LeaseReply::read(keys.execute(&args_of(request.command(at, job))).unwrap()).unwrap()
+}
+
+fn expiry(number: u64, renewals: u64) -> LeaseExpiry {
+    LeaseExpiry { id: terms(number).id, renewals, is_early: false }
+}
+
+/// The number of the try that has got the job.
+fn acquire(keys: &mut Keys, job: &Key, number: u64) -> Option<u64> {
+    match request(keys, job, job, LeaseRequest::Acquire(terms(number))) {
+        LeaseReply::Granted(job) => Some(job.tries),
+        _ => None,
+    }
+}
+
+#[test]
+fn a_lease_expires_only_without_a_renewal_and_returns_until_another_try_begins() {
+    use {LeaseReply::*, LeaseRequest::*};
+    let mut keys = keys();
+    let job = &started_job(&mut keys);
+    // The second request repeats the first, and so renews the lease.
+    assert_eq!([1, 1, 2].map(|it| acquire(&mut keys, job, it)), [Some(1), Some(1), None]);
+    assert_eq!(keys.execute(&args_of(jobs::postpone(job, 0, 9))), Ok(Frame::Nil));
+    for (sent, reply) in [
+        (Revoke(expiry(1, 0)), Obsolete),
+        (Revoke(expiry(1, 1)), Accepted),
+        (Renew(terms(1).id), Accepted),
+        (Acquire(terms(2)), Obsolete),
+        (Revoke(expiry(1, 2)), Accepted),
+    ] {
+        assert_eq!(request(&mut keys, job, job, sent.clone()), reply, "{sent:?}");
+    }
+    assert_eq!(acquire(&mut keys, job, 2), Some(2));
+    assert_eq!(request(&mut keys, job, job, Renew(terms(1).id)), Obsolete);
+
+    // The failure waits for the revoked try too.
+    let last = TryReport::Exhausted { error: "down".into() };
+    request(&mut keys, job, job, Report(terms(2).id, last));
+    deliver(&mut keys);
+    assert_eq!((answers(&mut keys), acquire(&mut keys, job, 3)), (vec![], None));
+    request(&mut keys, job, job, Remove(expiry(1, 3)));
+    deliver(&mut keys);
+    assert_eq!(answers(&mut keys), ["Exhausted"]);
+}
+
+#[test]
+fn a_try_that_has_not_begun_or_was_interrupted_leaves_its_number_to_the_next() {
+    use TryReport::{Interrupted, NotStarted};
+    let mut keys = keys();
+    let job = &started_job(&mut keys);
+    let failed = TryReport::Failed { error: "down".into(), pause_millis: 0 };
+    for (number, report) in (1..).zip([NotStarted, Interrupted, NotStarted, failed]) {
+        assert_eq!(acquire(&mut keys, job, number), Some(1));
+        request(&mut keys, job, job, LeaseRequest::Report(terms(number).id, report));
+    }
+    assert_eq!(acquire(&mut keys, job, 9), Some(2));
+}
+
+struct IdleWorker;
+
+impl JobClaimer for IdleWorker {
+    fn claim(&self, _: &str, _: usize) -> Option<LeaseTerms> {
+        Some(terms(1))
+    }
+
+    fn start(&self, _: &Key, _: Claim) {}
+}
+
+fn stored_entity(keys: &Keys) -> StoredEntity {
+    StoredEntity::without_tables(&keys.stored[KEY].0).unwrap()
+}
+
+/// Starts this many jobs on a node that claims all it may, and returns the key of the first.
+fn claimed_jobs(keys: &mut Keys, count: usize) -> Key {
+    let worker: Arc<dyn JobClaimer> = Arc::new(IdleWorker);
+    let slot: &ClaimerSlot = Box::leak(Box::default());
+    slot.set(Arc::downgrade(&worker));
+    keys.context.entities = keys.context.entities.with_claimer(Some(slot));
+    (0..count).for_each(|_| drop(begin(keys).unwrap()));
+    Key::from(&stored_entity(keys).claims[0].key[..])
+}
+
+#[test]
+fn an_entity_has_eight_claims_whose_tries_count_after_a_restore() {
+    let mut keys = keys();
+    claimed_jobs(&mut keys, 9);
+    let mut entity = stored_entity(&keys);
+    assert_eq!((entity.claims.len(), entity.outbox.len()), (8, 1));
+    entity.release_tries();
+    let tries = Vec::from_iter(entity.outbox.iter().map(|it| it.delivery.failures));
+    assert_eq!((entity.claims.len(), tries), (0, vec![1, 1, 1, 1, 1, 1, 1, 1, 0]));
+}
+
+#[test]
+fn a_claim_gets_its_key_before_its_entity_is_copied_or_moved() {
+    for command in ["COPY owner/a owner/b", "RENAME owner/a owner/b", "MOVE owner/a 1"] {
+        let mut keys = keys();
+        let job = &claimed_jobs(&mut keys, 1);
+        keys.redis(command).unwrap();
+        let mut renew = |at: &Key| request(&mut keys, at, job, LeaseRequest::Renew(terms(1).id));
+        assert_eq!(
+            [KEY, b"owner/b"].map(|it| renew(&it.into())),
+            [const { LeaseReply::NoClaim }; 2]
+        );
+        assert_eq!(renew(job), LeaseReply::Accepted, "{command}");
+    }
+}
+
+#[test]
+fn a_claim_is_not_restored_beside_a_node_that_cannot_read_it() {
+    let mut keys = keys();
+    claimed_jobs(&mut keys, 1);
+    let Ok(Frame::Bulk(dump)) = keys.redis("DUMP owner/a") else { panic!("no dump") };
+    let restore = ["RESTORE".into(), "owner/b".into(), "0".into(), dump.to_vec().into()];
+    assert!(keys.execute(&restore).unwrap_err().contains("data format 13"));
 }

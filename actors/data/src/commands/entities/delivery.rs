@@ -15,7 +15,7 @@ use crate::{
     entity::{
         self, BACKOFF, BodyForm, DeadLetter, DeadLetterPayload, Decline, DeliveryKind,
         DeliveryOutcome, DeliveryReport, HandlerRefusal, RefusalCause, SpanId, heads,
-        observer::{ObservedMessage, held_until},
+        observer::{ObservedMessage, timer_held_until},
     },
     frame::Frame,
     types::entity::{DeliveryState, DueTimer, OutgoingMessage, ScheduledEnd, StoredEntity, Timer},
@@ -137,7 +137,7 @@ pub(super) fn wake(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
             break;
         }
         let Some(next) = entity.next_timer(exec.wall()) else { break };
-        if let Some(at) = held_until(exec.wall(), || observed(key, next)) {
+        if let Some(at) = timer_held_until(exec.wall(), || observed(key, next)) {
             match next {
                 DueTimer::Message(index, _) => {
                     let timer = entity.timers.remove(index);

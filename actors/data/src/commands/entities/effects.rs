@@ -53,7 +53,7 @@ pub(super) fn add_effects(
                 }),
                 Some(JobRequest::Start { is_answered: false }) => {
                     // The time, key version and outbox position make the job id unique.
-                    let suffix = format!("{write}-{}", entity.outbox.len());
+                    let suffix = format!("{write}-{}", entity.outbox.len() + entity.claims.len());
                     outgoing.to = [&outgoing.to, incoming.key, suffix.as_bytes()].concat().into();
                 }
                 Some(JobRequest::Cancel) | None => {}

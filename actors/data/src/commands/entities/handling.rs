@@ -1,6 +1,7 @@
 //! Message handling: runs a handler, and stores the entity that results.
 
 use super::{
+    claims::claim_new_jobs,
     effects::{add_effects, exceeded_limit},
     idempotency, tables,
 };
@@ -132,10 +133,12 @@ pub(super) fn handle(
         return refused((why, RefusalCause::Failure));
     }
     let writes_rows = handled.rows.has_writes();
+    let messages = handled.outbox.len();
     add_effects(exec, &mut next, incoming, handled)?;
     if let Some(why) = exceeded_limit(&next, exec.value_bytes_max()) {
         return refused((why, RefusalCause::Failure));
     }
+    claim_new_jobs(exec, &mut next, messages);
     if writes_rows {
         // Whether the tree has changed depends on its pages, which the checker does not know.
         exec.mark_overwritten(key)?;

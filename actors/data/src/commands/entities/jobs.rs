@@ -1,7 +1,9 @@
-//! The life of a job: its creation, its lease, its cancellation, its one answer and its end.
+//! The life of a job: its creation, its timed lease, its cancellation, its one answer and its end.
 
 use super::{
-    arity_error, dead_letters,
+    arity_error,
+    claims::{give_keys_to_claims, take_job},
+    dead_letters,
     delivery::{TryMode, describe, is_decline, stored_message, try_message},
     effects::{exceeded_limit, span_of_write},
     handling::{Incoming, load, store},
@@ -14,7 +16,7 @@ use crate::{
         jobs::{self, JobEnd, JobRequest, LeasedJob, STORED_ANSWER, answer_body},
     },
     frame::Frame,
-    types::entity::{AnswerTo, DeliveryState, OutgoingMessage, StoredEntity, StoredJob},
+    types::entity::{AnswerTo, DeliveryState, JobEnding, OutgoingMessage, StoredEntity, StoredJob},
     value::{WallMillis, database::Database},
 };
 use bytes::Bytes;
@@ -23,8 +25,23 @@ use std::rc::Rc;
 /// More than a stored message takes besides its key and its body.
 const MESSAGE_BYTES: usize = 256;
 
-fn load_job(exec: &mut Execution, key: &[u8]) -> Result<Option<StoredJob>, Stop> {
+pub(super) fn load_job(exec: &mut Execution, key: &[u8]) -> Result<Option<StoredJob>, Stop> {
     Ok(exec.read::<StoredEntity>(key)?.and_then(|stored| StoredJob::of(&stored)))
+}
+
+pub(super) fn store_job(exec: &mut Execution, key: &[u8], job: StoredJob) -> Result<(), Stop> {
+    store(exec, key, job.into_stored())
+}
+
+/// A backoff must be stored even if the input leaves no space for the error.
+pub(super) fn set_last_error(exec: &Execution, job: &mut StoredJob, error: Bytes) {
+    let fits = job.input.len() + error.len() + MESSAGE_BYTES <= exec.value_bytes_max();
+    job.last_error = if fits { error } else { Bytes::new() };
+}
+
+/// Whether a worker that has last set a timed lease to `until` still holds it.
+fn has_timed_lease(job: &StoredJob, until: WallMillis) -> bool {
+    !job.is_paused && job.not_before == until && job.progress.leases.is_empty()
 }
 
 fn time(arg: &Bytes) -> Result<WallMillis, Stop> {
@@ -42,8 +59,12 @@ pub(super) fn create(
     exec.within(Database::ZERO, |exec| {
         // A restore may have written the same job, and its entity may not be restored yet.
         let is_paused = load(exec, key)?.is_paused;
-        let job = StoredJob { input, answer_to, delivery, is_paused, ..StoredJob::default() };
-        store(exec, key, StoredJob { leased_until: exec.wall(), ..job }.into_stored())
+        // The message of a restored claim has the try of that claim.
+        let tries = delivery.failures;
+        let delivery = DeliveryState { failures: 0, ..delivery };
+        let job =
+            StoredJob { input, tries, answer_to, delivery, is_paused, ..StoredJob::default() };
+        store_job(exec, key, StoredJob { not_before: exec.wall(), ..job })
     })
 }
 
@@ -53,20 +74,22 @@ pub(super) fn postpone(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let lease = time(lease)?;
     let next = time(next)?;
     let Some(mut job) = load_job(exec, key)? else { return Ok(Frame::Nil) };
-    if !job.is_leased_with(lease) {
+    // The gate of the data format has opened at another node first.
+    if !job.progress.leases.is_empty() || job.progress.ending.is_some() {
+        return Ok(Frame::Nil);
+    }
+    if !has_timed_lease(&job, lease) {
         if !job.is_due(exec.wall()) {
             return Ok(Frame::Nil);
         }
         job.tries += 1;
     }
-    job.leased_until = next;
+    job.not_before = next;
     if let Some(error) = error.first() {
-        // The backoff must be stored even if the input leaves no space for the error.
-        let fits = job.input.len() + error.len() + MESSAGE_BYTES <= exec.value_bytes_max();
-        job.last_error = if fits { error.clone() } else { Bytes::new() };
+        set_last_error(exec, &mut job, error.clone());
     }
-    let reply = LeasedJob::pack(&job);
-    store(exec, key, job.into_stored())?;
+    let reply = LeasedJob::of(&job).pack();
+    store_job(exec, key, job)?;
     Ok(Frame::Bulk(reply))
 }
 
@@ -74,11 +97,28 @@ pub(super) fn postpone(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
 pub(super) fn bury(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, lease, reason] = args else { return Err(arity_error(args).into()) };
     let lease = time(lease)?;
+    if lease == 0 && load_job(exec, key)?.is_none() {
+        let (_, id) = jobs::names(key).ok_or(SYNTAX)?;
+        give_keys_to_claims(exec, jobs::sender(id).as_bytes())?;
+    }
+    match load_job(exec, key)? {
+        Some(job) if lease == 0 || has_timed_lease(&job, lease) => {
+            Ok(bury_job(exec, key, job, reason)?.into_frame())
+        }
+        Some(_) | None => Ok(Frame::Int(0)),
+    }
+}
+
+/// Turns a job into a dead letter, and stores its answer.
+pub(super) fn bury_job(
+    exec: &mut Execution,
+    key: &Bytes,
+    job: StoredJob,
+    reason: &[u8],
+) -> Result<DeliveryReport, Stop> {
     let (name, id) = jobs::names(key).ok_or(SYNTAX)?;
-    let Some(job) = load_job(exec, key)?.filter(|job| lease == 0 || job.is_leased_with(lease))
-    else {
-        return Ok(Frame::Int(0));
-    };
+    let reason = format!("{:.STORED_CHARS_MAX$}", String::from_utf8_lossy(reason));
+    answer_failure(exec, key, &job, JobEnd::Exhausted, &reason)?;
     let DeliveryState { span, parent, .. } = job.delivery;
     let mut letter = DeadLetter {
         kind: DeliveryKind::Job,
@@ -86,7 +126,7 @@ pub(super) fn bury(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         to: key.clone(),
         message: key.slice_ref(name.as_bytes()),
         payload: DeadLetterPayload::Retryable(job.input),
-        reason: format!("{:.STORED_CHARS_MAX$}", String::from_utf8_lossy(reason)),
+        reason,
         tries: job.tries,
         at: exec.wall(),
         span: if span == SpanId::NONE { span_of_write(exec, key)? } else { span },
@@ -95,15 +135,12 @@ pub(super) fn bury(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         timer: Bytes::new(),
         period: 0,
     };
-    if let Some(AnswerTo { database, .. }) = job.answer_to {
-        exec.within(database, |exec| {
-            answer_exhausted(exec, &letter.from, key, &letter.reason, letter.tries)
-        })?;
+    if job.answer_to.is_some() {
         letter.forbid_retry();
     }
     dead_letters::bury(exec, &letter)?;
     exec.put(key, None)?;
-    Ok(DeliveryReport { outcome: DeliveryOutcome::Dead, letter }.into_frame())
+    Ok(DeliveryReport { outcome: DeliveryOutcome::Dead, letter })
 }
 
 /// Removes a job from the list of the entity at `key`, and returns the message that answers it.
@@ -139,35 +176,61 @@ pub(super) fn deliver(
     };
     let tries = match request {
         JobRequest::Start { is_answered: false } => return create(exec, &to, body, None, delivery),
-        JobRequest::Start { is_answered: true } if sender.outbox.iter().any(cancels) => 0,
+        JobRequest::Start { is_answered: true } if sender.outbox.iter().any(cancels) => {
+            delivery.failures
+        }
         JobRequest::Start { is_answered: true } => {
             let answer_to = AnswerTo { database: exec.database()?, message: answer };
             return create(exec, &to, body, Some(answer_to), delivery);
         }
-        JobRequest::Cancel => exec.within(Database::ZERO, |exec| {
-            let job = load_job(exec, &to)?;
-            exec.put(&to, None)?;
-            // An operator may have deleted the job after a try.
-            Ok(job.map_or(1, |job| job.tries))
-        })?,
+        JobRequest::Cancel => {
+            let claimed = take_job(exec, sender, &to)?;
+            match exec.within(Database::ZERO, |exec| cancel(exec, &to, claimed))? {
+                Some(tries) => tries,
+                None => return Ok(()),
+            }
+        }
     };
     let answer = close(sender, key, &to, answer_body(&to, JobEnd::Cancelled, b"", tries));
     sender.outbox.extend(answer);
     Ok(())
 }
 
-/// Stores the answer of a job that has had all its tries, in the entity at `key`.
-fn answer_exhausted(
+/// Deletes a job, and returns its tries. A job that has a result, or a try that may still run, stays
+/// and answers later.
+fn cancel(
     exec: &mut Execution,
-    key: &Bytes,
-    job: &[u8],
+    key: &[u8],
+    claimed: Option<StoredJob>,
+) -> Result<Option<u64>, Stop> {
+    // An operator may have deleted the job after a try.
+    let Some(mut job) = claimed.or(load_job(exec, key)?) else { return Ok(Some(1)) };
+    if job.progress.leases.is_empty() && job.progress.result().is_none() {
+        exec.put(key, None)?;
+        return Ok(Some(job.tries));
+    }
+    job.progress.ending.get_or_insert(JobEnding::Cancelled);
+    store_job(exec, key, job)?;
+    Ok(None)
+}
+
+/// Stores the answer of a job without a result in its entity's own outbox.
+pub(super) fn answer_failure(
+    exec: &mut Execution,
+    job_key: &Bytes,
+    job: &StoredJob,
+    end: JobEnd,
     reason: &str,
-    tries: u64,
 ) -> Result<(), Stop> {
-    let Some(mut entity) = load_if_open(exec, key, job)? else { return Ok(()) };
-    let body = answer_body(job, JobEnd::Exhausted, reason.as_bytes(), tries);
-    let Some(answer) = close(&mut entity, key, job, body) else { return Ok(()) };
-    keep(exec, key, entity, answer, answer_body(job, JobEnd::Exhausted, b"", tries))
+    let Some(AnswerTo { database, .. }) = job.answer_to else { return Ok(()) };
+    let (_, id) = jobs::names(job_key).ok_or(SYNTAX)?;
+    let key = job_key.slice_ref(jobs::sender(id).as_bytes());
+    exec.within(database, |exec| {
+        let Some(mut entity) = load_if_open(exec, &key, job_key)? else { return Ok(()) };
+        let body = answer_body(job_key, end, reason.as_bytes(), job.tries);
+        let Some(answer) = close(&mut entity, &key, job_key, body) else { return Ok(()) };
+        keep(exec, &key, entity, answer, answer_body(job_key, end, b"", job.tries))
+    })
 }
 
 /// The key may hold another type by now, which is no error of the job.
@@ -205,10 +268,21 @@ fn keep(
 /// Executes [`jobs::answer`].
 pub(super) fn answer(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     let [_, key, job, body] = args else { return Err(arity_error(args).into()) };
+    let Some(entity) = load_if_open(exec, key, job)? else { return Ok(Frame::Int(0)) };
+    Ok(answer_entity(exec, key, entity, job, body)?.into_frame())
+}
+
+/// Closes an open job of `entity`, runs the handler of its answer, and stores the entity.
+pub(super) fn answer_entity(
+    exec: &mut Execution,
+    key: &Bytes,
+    mut entity: StoredEntity,
+    job: &[u8],
+    body: &Bytes,
+) -> Result<DeliveryReport, Stop> {
     let (_, _, _, tries): (&[u8], u64, &[u8], u64) =
         postcard::from_bytes(body).map_err(|_| SYNTAX)?;
-    let Some(mut entity) = load_if_open(exec, key, job)? else { return Ok(Frame::Int(0)) };
-    let Some(answer) = close(&mut entity, key, job, body.clone()) else { return Ok(Frame::Int(0)) };
+    let answer = close(&mut entity, key, job, body.clone()).ok_or("ERR the job is not open")?;
     let mut letter = describe(exec, key, &answer);
     // Like a client's message, the answer is suspect only if its request is repeated.
     let incoming = Incoming { failures: None, ..stored_message(&answer, None) };
@@ -218,7 +292,7 @@ pub(super) fn answer(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     match result {
         Ok(Ok((next, _))) => {
             store(exec, key, next.unwrap_or(entity))?;
-            return Ok(DeliveryReport { outcome: DeliveryOutcome::Handled, letter }.into_frame());
+            return Ok(DeliveryReport { outcome: DeliveryOutcome::Handled, letter });
         }
         Ok(Err(refusal)) => letter.reason = refusal.error.shortened(),
         Err(stop) if is_decline(&stop) => letter.reason = "it waits for another node".to_owned(),
@@ -232,7 +306,7 @@ pub(super) fn answer(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     }
     let short = answer_body(job, JobEnd::ResultLost, b"its answer does not fit the entity", tries);
     keep(exec, key, entity, answer, short)?;
-    Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter }.into_frame())
+    Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter })
 }
 
 /// Executes [`jobs::finish`].

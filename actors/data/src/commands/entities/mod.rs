@@ -1,6 +1,7 @@
 //! Entity commands: message handling, timers, outbox delivery and job leases. Clients cannot send
 //! these commands directly.
 
+mod claims;
 mod dead_letters;
 mod delivery;
 mod effects;
@@ -8,15 +9,19 @@ mod fencing;
 mod handling;
 mod idempotency;
 mod jobs;
+mod leases;
 mod outbox;
 mod repetition;
 mod subscriptions;
 mod tables;
 mod topics;
 
+pub(super) use claims::give_keys_to_claims;
+
 use super::arity_error;
 use crate::commands::execution::Stop;
 use crate::entity::jobs::{ANSWER, FINISH};
+use crate::entity::leases::{CLAIMS, CLOSE, LEASE};
 use crate::entity::pause::RESUME;
 use crate::entity::subscriptions::CONSUME;
 use crate::entity::topics::{MESSAGES, PUBLISH, is_topic};
@@ -58,7 +63,12 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
     reader(STATE, -2, state).deterministic().about(GROUP, "-", "Returns an entity's stored state."),
     reader(ROWS, -2, tables::rows).deterministic()
         .about(GROUP, "-", "Returns an entity's tables, or rows of one."),
-    writer(POSTPONE, -4, jobs::postpone).about(GROUP, "-", "Takes or renews a job's lease."),
+    writer(POSTPONE, -4, jobs::postpone).about(GROUP, "-", "Takes or renews a timed lease."),
+    writer(LEASE, 4, leases::lease).about(GROUP, "-", "Takes, renews or ends a job's lease."),
+    writer(CLOSE, 4, leases::lease).allowed_on_full_disk()
+        .about(GROUP, "-", "Deletes a job whose try has finished it."),
+    reader(CLAIMS, 2, claims::read).deterministic()
+        .about(GROUP, "-", "Returns an entity's claimed jobs."),
     writer(DELIVER, -2, outbox::deliver).flags(&["write", "movablekeys"])
         .about(GROUP, "-", "Delivers outgoing messages."),
     writer(PUBLISH, 4, topics::publish).about(GROUP, "-", "Appends a message to a topic."),

@@ -128,14 +128,14 @@ fn deliver_batch(
     blocked: &mut BTreeSet<Bytes>,
 ) -> CommandResult {
     let sender = Rc::unwrap_or_clone(load(exec, key)?);
-    let mut positions = select(exec, key, &sender, limit, (excluded, blocked));
+    let mut positions = select(exec, &sender, limit, (excluded, blocked));
     if is_declared {
         // The caller has asked the replicas of the declared receivers only.
         let count_min = usize::from(mode != TryMode::Forced);
         positions.truncate(count_read(exec, &sender, &positions).max(count_min));
     }
     positions.truncate(read_receivers(exec, &sender, &positions)?);
-    let mut batch = Batch { key, sender, mode, served: BTreeSet::new(), bytes: 0 };
+    let mut batch = Batch { key, sender, mode, served: BTreeSet::new(), bytes: 0, must_end: false };
     let began = (exec.context().entities.waiter() != Waiter::Unlimited).then(Instant::now);
     let (mut reports, mut removed) = (Vec::new(), 0);
     let mut decline = Stop::Unsupported;
@@ -166,7 +166,10 @@ fn deliver_batch(
         };
         removed += usize::from(!stays);
         blocked.extend(stays.then_some(to));
-        if batch.bytes >= BYTES_MAX || began.is_some_and(|began| began.elapsed() >= TIME_MAX) {
+        if batch.must_end
+            || batch.bytes >= BYTES_MAX
+            || began.is_some_and(|began| began.elapsed() >= TIME_MAX)
+        {
             break;
         }
     }
@@ -182,7 +185,6 @@ fn deliver_batch(
 /// only if no other is due.
 fn select(
     exec: &Execution,
-    key: &Bytes,
     sender: &StoredEntity,
     limit: usize,
     (excluded, blocked): (&BTreeSet<Bytes>, &BTreeSet<Bytes>),
@@ -198,9 +200,9 @@ fn select(
         }
         positions.push(position);
         key_bytes += to.len();
-        // The ids of the sender's jobs and of untraced dead letters come from the key's version,
-        // which one transaction advances only once.
-        let is_last = to == key || delivery.span == SpanId::NONE;
+        // The ids of untraced dead letters come from the key's version, which one transaction
+        // advances only once.
+        let is_last = delivery.span == SpanId::NONE;
         if is_last || positions.len() >= limit || key_bytes >= KEY_BYTES_MAX {
             break;
         }
@@ -219,6 +221,15 @@ struct Batch<'a> {
     /// The entities that have handled a message.
     served: BTreeSet<Bytes>,
     bytes: usize,
+    /// Whether a message of the sender to itself forbids a further one.
+    must_end: bool,
+}
+
+/// The jobs without an answer that an entity has started, and that have no key yet.
+fn untyped_jobs(entity: &StoredEntity) -> usize {
+    let start = Some(JobRequest::Start { is_answered: false });
+    let messages = entity.outbox.iter().filter(|it| JobRequest::of(it) == start);
+    messages.count() + entity.claims.iter().filter(|claim| claim.answer.is_empty()).count()
 }
 
 impl Batch<'_> {
@@ -274,7 +285,12 @@ impl Batch<'_> {
         match result {
             Err(refusal) => return Ok(Some(refusal)),
             Ok((None, _)) => {}
-            Ok((Some(next), _)) if to == self.key => self.sender = next,
+            Ok((Some(next), _)) if to == self.key => {
+                // An end removes outgoing messages. The id of an untyped job has the key's version
+                // and its position in the outbox, which a later handler could repeat.
+                self.must_end = next.has_ended || untyped_jobs(&next) > untyped_jobs(&self.sender);
+                self.sender = next;
+            }
             Ok((Some(next), _)) => {
                 if !self.served.insert(to.clone()) {
                     // Two messages that undo each other are a write, as they are in two batches.

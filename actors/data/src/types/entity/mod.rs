@@ -2,6 +2,7 @@
 
 mod codec;
 mod job;
+mod lease;
 
 use super::{
     delivery_kind::DeliveryKind,
@@ -14,8 +15,9 @@ use bytes::Bytes;
 use std::collections::{BTreeSet, VecDeque};
 
 pub use super::tables::IdempotencyRecord;
-pub use codec::may_subscribe;
-pub use job::{AnswerTo, StoredJob};
+pub use codec::{StoredLeases, may_subscribe};
+pub use job::{AnswerTo, Claim, JobEnding, JobProgress, StoredJob};
+pub use lease::{ClaimerSlot, JobClaimer, Lease, LeaseTerms, TryId};
 
 /// The trace context and the failed tries of a stored message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -102,6 +104,9 @@ pub struct StoredEntity {
     pub scheduled_end: Option<ScheduledEnd>,
     pub subscriptions: Vec<Subscription>,
     pub open_jobs: Vec<OpenJob>,
+    pub claims: Vec<Claim>,
+    /// Only at the key of a job: see [`StoredJob::of`].
+    pub job_progress: Option<Box<JobProgress>>,
     /// Whether its messages, timers and subscriptions wait for the end of a restore.
     pub is_paused: bool,
     /// Oldest first.
@@ -131,7 +136,7 @@ impl StoredEntity {
     }
 
     /// Removes the state, the rows and all that waits for a time, a topic or a job. Outgoing
-    /// messages and idempotency records stay.
+    /// messages, claims and idempotency records stay.
     pub(crate) fn end(&mut self) -> TreeResult<()> {
         self.version = 0;
         self.state = Bytes::new();
@@ -147,6 +152,18 @@ impl StoredEntity {
         self.scheduled_end = None;
         self.subscriptions.clear();
         self.open_jobs.clear();
+    }
+
+    /// Removes the claims and leases of a copy whose tries have ended long ago. These stay counted.
+    pub fn release_tries(&mut self) {
+        for claim in self.claims.drain(..).rev() {
+            // It must precede its cancellation.
+            self.outbox.push_front(claim.into_message());
+        }
+        let ending = self.job_progress.take().and_then(|progress| progress.ending);
+        if ending.is_some() {
+            self.job_progress = Some(Box::new(JobProgress { ending, ..JobProgress::default() }));
+        }
     }
 
     /// Adds a timer, which fires after all others with its time.
@@ -166,9 +183,11 @@ impl StoredEntity {
         self.subscriptions.iter().find(|it| it.topic == topic)
     }
 
-    /// The number of outgoing messages, timers, subscriptions and open jobs, with a scheduled end.
+    /// The number of outgoing messages, claims, timers, subscriptions and open jobs, with a
+    /// scheduled end.
     pub(crate) fn pending(&self) -> usize {
         self.outbox.len()
+            + self.claims.len()
             + self.timers.len()
             + usize::from(self.scheduled_end.is_some())
             + self.subscriptions.len()
@@ -186,7 +205,7 @@ impl StoredEntity {
     }
 
     /// The first message to each receiver, with its position. Later ones must wait for it.
-    pub(crate) fn outbox_heads(&self) -> impl Iterator<Item = (usize, &OutgoingMessage)> {
+    pub fn outbox_heads(&self) -> impl Iterator<Item = (usize, &OutgoingMessage)> {
         heads(&self.outbox)
     }
 

@@ -20,6 +20,7 @@ use crate::{
     ring::NodeId,
     time::Now,
 };
+use simpledynamo_data::entity::leases;
 use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -225,6 +226,11 @@ impl Proposer {
         };
         out.push(Effect::Note(Note::Quorum { kind: RoundKind::Accept, stamp }));
         self.unreported.settle(stamp, out);
+        if let Some(record) = self.cache.record.as_ref().filter(|record| record.stamp == stamp)
+            && let Some(header) = leases::header_with_claims(&self.key, &record.datum)
+        {
+            out.push(Effect::Claimed(self.key.clone(), header.clone()));
+        }
         self.cache.chosen = true;
         self.failures = self.failures.saturating_sub(1);
         if refused {

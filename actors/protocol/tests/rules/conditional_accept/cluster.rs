@@ -328,8 +328,11 @@ impl Cluster {
                     replica.previous = replica.row.replace(record)
                 }
                 Effect::Persist(Write::Remove(_)) => replica.row = None,
-                Effect::Persist(_) | Effect::List { .. } | Effect::Expired(_) | Effect::Note(_) => {
-                }
+                Effect::Persist(_)
+                | Effect::List { .. }
+                | Effect::Expired(_)
+                | Effect::Claimed(..)
+                | Effect::Note(_) => {}
                 Effect::Begin { above, .. } => self.begin(at, above),
                 Effect::Send { message: Message::Answer(answer), .. } => {
                     if let Outcome::Done { reply, .. } = answer.outcome {

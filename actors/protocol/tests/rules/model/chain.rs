@@ -222,7 +222,7 @@ impl Scenario {
                 }
                 Effect::Persist(_) => {}
                 Effect::Send { to, message } => self.send(state, NODES[at], to, message),
-                Effect::Expired(_) => {}
+                Effect::Expired(_) | Effect::Claimed(..) => {}
                 Effect::Begin { .. } | Effect::List { .. } | Effect::Note(_) => {
                     unreachable!("chains do not produce these effects")
                 }

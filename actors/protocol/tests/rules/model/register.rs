@@ -251,7 +251,10 @@ impl Scenario {
                 Effect::Persist(Write::Put(_, record)) => Self::store(state, id, record),
                 Effect::Persist(Write::Ceiling(_)) => {}
                 Effect::Persist(write) => unreachable!("{write:?} is not part of the model"),
-                Effect::List { .. } | Effect::Expired(_) | Effect::Note(_) => {}
+                Effect::List { .. }
+                | Effect::Expired(_)
+                | Effect::Claimed(..)
+                | Effect::Note(_) => {}
                 Effect::Begin { key, above } => {
                     let at = index(id);
                     let stored = (*state.rows[at]).clone();

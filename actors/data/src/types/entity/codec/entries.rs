@@ -9,7 +9,7 @@
 //! | the same, paused | `NEVER - 2` | the topic | its message | | the position |
 //! | open job | `NEVER - 3` | the job's key | the answer | | |
 //! | pause | `NEVER - 1` | `@paused` | | | |
-//! | a job's lease | its end | | the answer | the last error | the entity's database |
+//! | a job's next try | `not_before` | | the answer | the last error | the entity's database |
 //!
 //! A pause also adds [`DELAY`] to the times, so that the stored due time is never reached. A job is
 //! stored as an entity whose version is its tries, and whose state is its input.
@@ -94,7 +94,7 @@ pub(super) fn flatten(entity: &StoredEntity) -> (Cow<'_, VecDeque<OutgoingMessag
     for at in times.filter(|at| **at < DELAYED_BEFORE) {
         *at += DELAY;
     }
-    // The pause comes last, because a job's lease is its first entry.
+    // The pause comes last, because a job's next try is its first entry.
     entries.push(Entry { at: PAUSE_AT, name: PAUSE_NAME.into(), ..Entry::default() });
     (Cow::Owned(outbox), entries)
 }
@@ -149,24 +149,31 @@ impl StoredJob {
         Some(StoredJob {
             input: stored.state.clone(),
             tries: stored.version,
-            leased_until: at,
+            not_before: at,
             last_error: body,
             answer_to: if message.is_empty() { None } else { Some(AnswerTo { database, message }) },
             delivery,
             is_paused: stored.is_paused,
+            progress: stored.job_progress.as_deref().cloned().unwrap_or_default(),
         })
     }
 
     /// The inverse of [`StoredJob::of`].
     pub(crate) fn into_stored(self) -> StoredEntity {
-        let StoredJob { input, tries, leased_until, last_error, answer_to, delivery, is_paused } =
-            self;
-        let mut lease = Timer { at: leased_until, body: last_error, delivery, ..Timer::default() };
-        if let Some(AnswerTo { database, message }) = answer_to {
-            lease.message = message;
-            lease.period = database.number() as u64;
+        let StoredJob { not_before: at, last_error: body, delivery, .. } = self;
+        let mut next_try = Timer { at, body, delivery, ..Timer::default() };
+        if let Some(AnswerTo { database, message }) = self.answer_to {
+            next_try.message = message;
+            next_try.period = database.number() as u64;
         }
-        let timers = vec![lease];
-        StoredEntity { version: tries, state: input, timers, is_paused, ..StoredEntity::default() }
+        let mut stored = StoredEntity {
+            version: self.tries,
+            state: self.input,
+            timers: vec![next_try],
+            is_paused: self.is_paused,
+            ..StoredEntity::default()
+        };
+        stored.set_job_progress(self.progress);
+        stored
     }
 }

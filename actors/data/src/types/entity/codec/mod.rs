@@ -1,4 +1,4 @@
-//! The codec of stored entities and jobs, in data format 12.
+//! The codec of stored entities and jobs, in data format 13.
 //!
 //! The parts follow each other in this order. Times have eight bytes, and other numbers are varints.
 //!
@@ -6,6 +6,7 @@
 //! |---|---|
 //! | due time | The earliest time below, so that a replica finds due work without decoding. |
 //! | marker | An [`EntityMarker`]. |
+//! | leases | The [claims and leases](leases), if the marker says so. Without them, the format is 12. |
 //! | state | The type's version, and the state. |
 //! | lists | The messages, the [entries](entries) and the idempotency records. |
 //! | extension | Whether the entity has ended, `spilled_until`, and the other fields of the lists. |
@@ -15,11 +16,14 @@
 //! with the previous one. [`legacy`] reads the forms without these savings.
 
 mod entries;
+mod leases;
 mod legacy;
 #[cfg(test)]
 mod tests;
 
-use super::{DeliveryState, IdempotencyRecord, OutgoingMessage, StoredEntity, heads};
+pub use leases::StoredLeases;
+
+use super::{DeliveryState, IdempotencyRecord, JobProgress, OutgoingMessage, StoredEntity, heads};
 use crate::{
     types::{
         delivery_kind::DeliveryKind,
@@ -53,14 +57,16 @@ impl StoredEntity {
     }
 
     /// The size limit of a stored header, where `max` is that of handlers. An entity in a legacy
-    /// form grows when it is written, and a full one must still be restored and do its work.
+    /// form grows when it is written, and a full one must still be restored and do its work. So
+    /// must a full job, which grows by its progress.
     #[must_use]
     pub fn header_bytes_max(header: &Value, max: usize) -> usize {
         if header.len() <= max {
             return max;
         }
         let Some(entity) = StoredEntity::from_header(header) else { return max };
-        max + GROWTH_BYTES * (1 + entity.pending()) + entity.idempotency.len()
+        let progress: usize = leases::sizes(&entity).map(|bytes| bytes + OVERHEAD_BYTES).sum();
+        max + GROWTH_BYTES * (1 + entity.pending()) + entity.idempotency.len() + progress
     }
 
     /// The size of the encoding, if it exceeds `max` bytes.
@@ -70,6 +76,7 @@ impl StoredEntity {
         let sizes = messages
             .map(|it| it.to.len() + it.message.len() + it.body.len() + it.answer.len())
             .chain(entries::sizes(self))
+            .chain(leases::sizes(self))
             .chain(self.idempotency.iter().map(|it| it.id.len() + it.reply.len()))
             .chain(directory.map(String::len))
             .chain(self.idempotency_tables.expiries().map(|_| 0))
@@ -83,11 +90,15 @@ impl StoredEntity {
         (bytes > max).then_some(bytes)
     }
 
-    pub(in crate::types) fn write_to(&self, to: &mut Packer) {
+    pub(crate) fn write_to(&self, to: &mut Packer) {
         let (outbox, entries) = entries::flatten(self);
         let has_idempotency_tables = !self.idempotency_tables.is_empty();
-        to.fixed64(due(&outbox, &entries, &self.idempotency_tables));
-        to.raw(&EntityMarker { is_compact: true, has_idempotency_tables }.encode());
+        let has_leases = !self.claims.is_empty() || self.job_progress.is_some();
+        to.fixed64(self.due_with(&outbox, &entries));
+        to.raw(&EntityMarker { is_compact: true, has_idempotency_tables, has_leases }.encode());
+        if has_leases {
+            leases::write(self, to);
+        }
         to.number(self.version);
         to.bytes(&self.state);
 
@@ -146,9 +157,17 @@ impl StoredEntity {
 
     /// Decodes an entity without its tables, and their directory if one follows.
     pub(crate) fn read_header(mut from: Unpacker) -> Option<(StoredEntity, Option<Directory>)> {
+        let marker = EntityMarker::split(from.unread()).map(|(marker, _)| marker);
         let stored_due = from.fixed64()?;
-        let marker = EntityMarker::ALL.into_iter().find(|marker| from.skip(&marker.encode()));
         let mut entity = StoredEntity::default();
+        if let Some(marker) = marker {
+            from.skip(&marker.encode());
+            if marker.has_leases {
+                let StoredLeases { claims, progress } = StoredLeases::read_from(&mut from)?;
+                entity.claims = claims;
+                entity.set_job_progress(progress);
+            }
+        }
         let entries = match marker {
             Some(EntityMarker { is_compact: true, .. }) => read_compact(&mut entity, &mut from),
             Some(_) => legacy::read_extended(&mut entity, &mut from),
@@ -165,26 +184,30 @@ impl StoredEntity {
                 if tables.is_empty() { has_idempotency_tables } else { !entity.has_ended };
             directory = Some(is_valid.then_some(tables)?);
         }
-        if due(&entity.outbox, &entries, &entity.idempotency_tables) != stored_due {
+        if entity.due_with(&entity.outbox, &entries) != stored_due {
             return None;
         }
         entries::restore(&mut entity, entries)?;
         Some((entity, directory))
     }
-}
 
-/// Also covers the next expiry of an idempotency table, which an idle entity must notice.
-fn due(
-    outbox: &VecDeque<OutgoingMessage>,
-    entries: &[Entry],
-    tables: &IdempotencyTables,
-) -> WallMillis {
-    if outbox.front().is_some_and(|first| first.not_before == 0) {
-        return 0;
+    fn set_job_progress(&mut self, progress: JobProgress) {
+        self.job_progress = (progress != JobProgress::default()).then(|| Box::new(progress));
     }
-    let messages = heads(outbox).map(|(_, outgoing)| outgoing.not_before);
-    let times = entries.iter().map(|entry| entry.at).chain(messages).chain(tables.expiries());
-    times.min().unwrap_or(NEVER)
+
+    /// The due time for the stored outbox and entries. It also covers the next expiry of an
+    /// idempotency table, which an idle entity must notice.
+    fn due_with(&self, outbox: &VecDeque<OutgoingMessage>, entries: &[Entry]) -> WallMillis {
+        if outbox.front().is_some_and(|first| first.not_before == 0) {
+            return 0;
+        }
+        if self.job_progress.as_ref().is_some_and(|progress| progress.is_held()) {
+            return NEVER;
+        }
+        let messages = heads(outbox).map(|(_, outgoing)| outgoing.not_before);
+        let times = entries.iter().map(|entry| entry.at).chain(messages);
+        times.chain(self.idempotency_tables.expiries()).min().unwrap_or(NEVER)
+    }
 }
 
 fn write_delivery(to: &mut Packer, DeliveryState { span, parent, failures }: DeliveryState) {
@@ -279,7 +302,10 @@ fn read_extension(
 pub fn may_subscribe(entity: &[u8]) -> bool {
     let after_state = || {
         // The plain form has no subscriptions.
-        let (_, rest) = entity_due(entity).and(EntityMarker::split(entity))?;
+        let (marker, mut rest) = entity_due(entity).and(EntityMarker::split(entity))?;
+        if marker.has_leases {
+            (_, rest) = postcard::take_from_bytes::<&[u8]>(rest).ok()?;
+        }
         let (_version_and_state, rest) = postcard::take_from_bytes::<(u64, &[u8])>(rest).ok()?;
         Some(rest)
     };

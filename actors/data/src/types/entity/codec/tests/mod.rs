@@ -5,7 +5,10 @@ mod release_0_7;
 use super::*;
 use crate::{
     types::{
-        entity::{AnswerTo, DueTimer, OpenJob, ScheduledEnd, StoredJob, Subscription, Timer},
+        entity::{
+            AnswerTo, Claim, DueTimer, JobEnding, Lease, LeaseTerms, OpenJob, ScheduledEnd,
+            StoredJob, Subscription, Timer, TryId,
+        },
         tree::Paging,
     },
     value::database::Database,
@@ -185,13 +188,13 @@ proptest! {
     #[test]
     fn both_releases_store_a_job_alike(
         (input, last_error) in (text(), text()),
-        (tries, leased_until) in (0..300_u64, time()),
+        (tries, not_before) in (0..300_u64, time()),
         database in option::of(0..16_usize),
         delivery in delivery(),
         is_paused: bool,
     ) {
         let lease = old::Timer {
-            at: leased_until,
+            at: not_before,
             message: database.map_or("", |_| "Done").into(),
             body: last_error.clone(),
             name: Bytes::new(),
@@ -207,11 +210,47 @@ proptest! {
         let answer_to = database
             .map(|it| AnswerTo { database: Database::new(it).unwrap(), message: "Done".into() });
         let ours =
-            StoredJob { input, tries, leased_until, last_error, answer_to, delivery, is_paused };
+            StoredJob { input, tries, not_before, last_error, answer_to, delivery, is_paused, progress: Default::default() };
         let stored = read(&encoded(|to| theirs.write_to(to))).unwrap();
         prop_assert_eq!(StoredJob::of(&stored), Some(ours.clone()));
         let theirs = old::StoredEntity { is_compact: true, ..theirs };
         prop_assert_eq!(read_as_old(&ours.into_stored()), theirs);
+    }
+
+    #[test]
+    fn claims_and_leases_are_stored_and_never_misread(
+        (mut ours, _) in twins(),
+        (key, input, answer) in (text(), text(), text()),
+        (node, incarnation, number, renewals): (u32, u64, u64, u64),
+        (is_counted, is_revoked, was_released_early): (bool, bool, bool),
+        (delivery, ending) in (delivery(), 0..4_usize),
+        (at, byte): (prop::sample::Index, u8),
+    ) {
+        let terms = LeaseTerms { id: TryId { node, incarnation, number }, tries_max: number, grace_millis: 7 };
+        let endings = [JobEnding::Result(input.clone()), JobEnding::Cancelled, JobEnding::Exhausted(key.clone())];
+        let progress = JobProgress {
+            leases: vec![Lease { terms, attempt: 2, is_counted, renewals, is_revoked }],
+            ending: endings.get(ending).cloned(),
+            was_released_early,
+        };
+        let job = StoredJob { not_before: 5, progress, ..StoredJob::default() };
+        prop_assert_eq!(entity_due(&bytes(&job.clone().into_stored())), job.due());
+        let subscribes = may_subscribe(&bytes(&ours));
+        ours.claims.push(Claim { key, input, answer, delivery, terms });
+        prop_assert_eq!(may_subscribe(&bytes(&ours)), subscribes);
+        for entity in [ours, job.into_stored()] {
+            let stored = bytes(&entity);
+            let again = read(&stored).unwrap();
+            prop_assert_eq!((&again.claims, &again.job_progress), (&entity.claims, &entity.job_progress));
+            prop_assert_eq!(&StoredLeases::of(&stored).unwrap().claims, &entity.claims);
+            prop_assert!(entity.size_above(stored.len() - 1).is_some());
+            prop_assert!(old::StoredEntity::read_from(Unpacker::new(&stored)).is_none());
+            let mut damaged = stored.to_vec();
+            *at.get_mut(&mut damaged) = byte;
+            if let Some(entity) = read(&damaged) {
+                prop_assert_eq!(read(&bytes(&entity)), Some(entity));
+            }
+        }
     }
 
     #[test]

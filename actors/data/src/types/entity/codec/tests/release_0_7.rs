@@ -9,7 +9,7 @@ use crate::{
         span_id::SpanId,
         tables::{self, Directory, IdempotencyTables, StoredTables},
     },
-    value::{EntityMarker, NEVER, WallMillis},
+    value::{NEVER, WallMillis},
 };
 use bytes::Bytes;
 use std::{
@@ -306,4 +306,23 @@ pub(super) fn resume(entity: &mut StoredEntity) -> bool {
         has_changed = true;
     }
     has_changed
+}
+
+#[derive(Clone, Copy, Default)]
+struct EntityMarker {
+    is_compact: bool,
+    has_idempotency_tables: bool,
+}
+
+impl EntityMarker {
+    const ALL: [EntityMarker; 4] = [
+        EntityMarker { is_compact: false, has_idempotency_tables: false },
+        EntityMarker { is_compact: true, has_idempotency_tables: false },
+        EntityMarker { is_compact: false, has_idempotency_tables: true },
+        EntityMarker { is_compact: true, has_idempotency_tables: true },
+    ];
+
+    fn encode(self) -> [u8; 2] {
+        [0x80 | u8::from(self.is_compact) | u8::from(self.has_idempotency_tables) << 1, 0]
+    }
 }

@@ -1,0 +1,40 @@
+//! Negative controls of the rules of jobs: each scene passes with its rule, and fails without it.
+
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
+
+#[path = "entities/job_scenes.rs"]
+#[allow(dead_code, reason = "tests/entities has the further scenes")]
+mod job_scenes;
+
+use job_scenes::*;
+use simpledynamo::harness::{Config, Failure};
+use simpledynamo_actors::broken::Rule;
+
+type Scene = fn(Config) -> Result<(), Failure>;
+
+/// Each rule with its scene and its symptom.
+const SCENES: [(Rule, Scene, &str); 7] = [
+    (Rule::HoldersReminded, the_holder_misses_its_own_write, "a job is late"),
+    (Rule::LeaseNamesTry, one_clock_is_ahead, "a job runs twice"),
+    (Rule::LeaseEndsWithHolder, the_holder_dies, "a job is late"),
+    (Rule::AbsenceLasts, the_holder_stalls, "a job runs twice"),
+    (Rule::EarlyReleaseOnce, the_job_takes_its_nodes_with_it, "a third node"),
+    (Rule::AnswerAwaitsTries, a_running_job_is_cancelled, "its answer"),
+    (Rule::ResultStoredFirst, the_holder_dies_after_the_answer, "runs after its answer"),
+];
+
+#[test]
+fn jobs_without_their_rules() {
+    assert_eq!(SCENES.map(|(rule, ..)| rule), Rule::OF_JOBS);
+    let mut undetected = Vec::new();
+    for (rule, scene, symptom) in SCENES {
+        for &replication in rule.strategies() {
+            let run = |broken| scene(Config { replication, broken, ..Config::new(1) });
+            let results = (run(None), run(Some(rule)));
+            if !matches!(&results, (Ok(()), Err(failure)) if failure.text.contains(symptom)) {
+                undetected.push((rule, replication, results));
+            }
+        }
+    }
+    assert!(undetected.is_empty(), "{undetected:#?}");
+}
