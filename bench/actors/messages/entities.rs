@@ -4,7 +4,9 @@
 //! does not hide the loss of another.
 
 use serde::{Deserialize, Serialize};
-use simpledynamo::{Answer, Cx, Failed, Handle, JobCx, Look, entity};
+use simpledynamo::{
+    Answer, Cx, Handle, Job, JobCx, JobError, Look, Workflow, WorkflowCx, WorkflowError, entity,
+};
 use std::{
     io,
     net::{Ipv4Addr, UdpSocket},
@@ -13,7 +15,7 @@ use std::{
 
 /// The counter that all askers ask.
 pub(super) const ASKED: &str = "asked";
-pub(super) const JOB: &str = "step";
+pub(super) const JOB: Job<u64, u64> = Job::new("step");
 pub(super) const JOBS_PER_ORDER: u64 = 3;
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -105,48 +107,24 @@ impl Handle<Added> for Counter {
 
 entity!(Counter as "counter": Get, Add, Forward, Ask, Added);
 
-/// A workflow, which starts each job when it has the result of the previous one.
-#[derive(Default, Serialize, Deserialize)]
-pub(super) struct Order {
-    sum: u64,
-    finished_jobs: u64,
-}
+/// Starts each job when it has the result of the previous one.
+pub(super) struct Order;
 
-impl Look<Get> for Order {
-    type Reply = u64;
-    fn look(&self, _: Get, _: &Cx<Self>) -> u64 {
-        self.sum
-    }
-}
+impl Workflow for Order {
+    const NAME: &str = "order";
+    type Input = Operation;
+    type Output = u64;
 
-#[derive(Serialize, Deserialize)]
-pub(super) struct Run(pub(super) Operation);
-
-impl Handle<Run> for Order {
-    type Reply = ();
-    fn handle(&mut self, Run(operation): Run, cx: &mut Cx<Self>) {
-        cx.job(JOB, (cx.key.clone(), operation));
-    }
-}
-
-#[derive(Serialize, Deserialize)]
-pub(super) struct Finished(Operation);
-
-impl Handle<Finished> for Order {
-    type Reply = ();
-    fn handle(&mut self, Finished(operation): Finished, cx: &mut Cx<Self>) {
-        self.sum += operation.id;
-        self.finished_jobs += 1;
-        if self.finished_jobs < JOBS_PER_ORDER {
-            cx.job(JOB, (cx.key.clone(), operation));
-        } else {
-            operation.notify_caller();
+    async fn run(cx: WorkflowCx, operation: Operation) -> Result<u64, WorkflowError> {
+        let mut sum = 0;
+        for _ in 0..JOBS_PER_ORDER {
+            sum += cx.job("step", JOB, &operation.id).await?;
         }
+        operation.notify_caller();
+        Ok(sum)
     }
 }
 
-entity!(Order as "order": Get, Run, Finished);
-
-pub(super) async fn step((order, operation): (String, Operation), cx: JobCx) -> Result<(), Failed> {
-    cx.ring.get::<Order>(order).once(cx.id).ask(Finished(operation)).await
+pub(super) async fn step(id: u64, _: JobCx) -> Result<u64, JobError> {
+    Ok(id)
 }

@@ -1,7 +1,7 @@
 //! A node with a web server, which takes the same requests as Restate's ingress.
 
 use super::{
-    entities::{Add, Ask, Counter, Forward, Get, JOB, Order, Run, step},
+    entities::{Add, Ask, Counter, Forward, Get, JOB, Order, step},
     http::{Connection, Message},
 };
 use crate::load::Fallible;
@@ -12,7 +12,7 @@ use tokio::net::TcpListener;
 
 /// Runs until the standard input ends.
 pub(crate) fn run(id: u32, port: u16) -> Fallible<()> {
-    let node = Ring::open("cluster.toml")?.with::<Counter>().with::<Order>().job(JOB, step);
+    let node = Ring::open("cluster.toml")?.with::<Counter>().workflow::<Order>().worker(JOB, step);
     let _ring = node.serve(move |ring, _, _| listen(ring, port)).join(id)?;
     io::copy(&mut io::stdin(), &mut io::sink())?;
     Ok(())
@@ -48,15 +48,15 @@ async fn route(ring: &Ring, request: Message) -> Fallible<String> {
         Some(key) => ring.get::<Counter>(name).once(key),
         None => ring.get::<Counter>(name),
     };
-    let order = || ring.get::<Order>(name);
+    let order = || ring.workflow::<Order>(name);
     let operation = || from_str(&request.body);
     let reply = match (kind, handler) {
         ("Counter", "get") => to_string(&counter().look(Get).await?),
         ("Counter", "add") => to_string(&counter().ask(Add(operation()?)).await?),
         ("Counter", "forward") => to_string(&counter().ask(Forward(operation()?)).await?),
         ("Counter", "ask") => to_string(&counter().ask(Ask(operation()?)).await?),
-        ("Order", "get") => to_string(&order().look(Get).await?),
-        ("Order", "run/send") => to_string(&order().ask(Run(operation()?)).await?),
+        ("Order", "get") => to_string(&order().output().await??),
+        ("Order", "run/send") => to_string(&order().start(operation()?).await?),
         _ => return Err(format!("{kind} has no handler {handler:?}").into()),
     };
     Ok(reply?)
