@@ -19,6 +19,8 @@ mod catalog;
 mod chunks;
 #[path = "cc77e06/counter.rs"]
 mod counter;
+#[path = "841aa88/courier.rs"]
+mod courier;
 #[path = "a85240e/diary.rs"]
 mod diary;
 mod entities;
@@ -26,6 +28,7 @@ mod entities;
 #[path = "89226b3/examples/mod.rs"]
 mod examples;
 mod idempotency;
+mod job_leases;
 mod key_groups;
 #[path = "fb8c22a/market.rs"]
 mod market;

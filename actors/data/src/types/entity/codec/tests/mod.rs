@@ -267,6 +267,22 @@ proptest! {
     }
 }
 
+/// The archives of data format 13 have no result, last error or revoked lease.
+#[test]
+fn the_stored_form_of_a_jobs_progress_never_changes() {
+    let id = TryId { node: 1, incarnation: 2, number: 3 };
+    let terms = LeaseTerms { id, tries_max: 4, grace_millis: 5 };
+    let lease = Lease { terms, attempt: 6, renewals: 7, is_counted: false, is_revoked: true };
+    for (kind, ending) in
+        [(1, JobEnding::Result("x".into())), (3, JobEnding::Exhausted("x".into()))]
+    {
+        let progress =
+            JobProgress { leases: vec![lease], ending: Some(ending), was_released_early: true };
+        let stored = bytes(&StoredJob { progress, ..StoredJob::default() }.into_stored());
+        assert_eq!(stored[8..26], [0x85, 0, 15, 0, 1, 1, 2, 3, 4, 5, 6, 7, 0, 1, kind, 1, b'x', 1]);
+    }
+}
+
 /// Existing data directories contain these bytes.
 #[test]
 fn the_stored_forms_never_change() {
