@@ -20,7 +20,7 @@ use simpledynamo_protocol::{
     command::Reply,
     record::Key,
 };
-use std::{fmt::Display, rc::Rc};
+use std::{collections::BTreeSet, fmt::Display, rc::Rc};
 
 type NamedCondition = (String, Rc<dyn Fn(&Entities) -> bool>);
 
@@ -46,7 +46,7 @@ pub(super) struct Checks {
     /// The work that waited for a program at the end of the run.
     pub(super) awaited: Vec<String>,
     /// The messages and jobs that have not ended within the time limit.
-    pub(super) leftovers: Vec<String>,
+    pub(super) leftovers: BTreeSet<String>,
 }
 
 /// Why a run has failed.

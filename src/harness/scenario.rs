@@ -287,7 +287,7 @@ impl Scenario {
     pub(super) fn settle(&mut self) -> Result<(), RunFinding> {
         self.sim.heal_and_settle()?;
         self.sim.settle_entities(self.time_limit)?;
-        let has_leftovers = self.sim.has_leftovers();
+        let has_leftovers = self.sim.has_due_entities();
         if self.checks.allows_dead_letters && !has_leftovers {
             return Ok(());
         }

@@ -5,7 +5,7 @@ use simpledynamo::{Job, JobCx, JobError, RetryPolicy, Ring, Workflow, WorkflowCx
 use std::{
     num::NonZero,
     sync::{
-        Arc, RwLock,
+        Arc, Barrier, RwLock,
         atomic::{AtomicUsize, Ordering::SeqCst},
     },
     thread,
@@ -80,15 +80,35 @@ fn a_blocking_worker_has_its_own_thread_and_sees_its_time_out() {
     let nodes = LocalNodes::configure(&[1], "replicas = 1");
     let render = |(), cx: JobCx| {
         assert_eq!(thread::current().name(), Some("job"));
-        if cx.attempt == 1 {
-            futures::executor::block_on(cx.cancelled());
-            return Err("it took too long".into());
-        }
-        Ok(cx.attempt)
+        futures::executor::block_on(cx.cancelled());
+        Err(JobError::permanent("told"))
     };
     let policy = RetryPolicy::tries(2).timeout(Duration::from_millis(200));
     let program = nodes.joining().workflow::<Task>().blocking_worker(RENDER, render);
     let ring = program.retry("render", policy).join(1).unwrap();
     start(&ring, "a", true);
-    assert_eq!(output(&ring, "a"), Ok(2));
+    let error = output(&ring, "a").unwrap_err().to_string();
+    assert!(error.ends_with("try 2 was the last: it took longer than 200ms: told"), "{error}");
+}
+
+#[test]
+fn a_stop_uses_up_no_try_of_a_blocking_worker() {
+    let nodes = LocalNodes::configure(&[1], "replicas = 1");
+    let join = |render: Box<dyn Fn((), JobCx) -> Result<u64, JobError> + Send + Sync>| {
+        let program = nodes.joining().workflow::<Task>().blocking_worker(RENDER, render);
+        program.retry("render", RetryPolicy::tries(1)).join(1).unwrap()
+    };
+    let barrier = Arc::new(Barrier::new(2));
+    let shared = barrier.clone();
+    let ring = join(Box::new(move |(), _| {
+        shared.wait();
+        shared.wait();
+        Ok(0)
+    }));
+    start(&ring, "a", true);
+    barrier.wait();
+    drop(ring);
+    let ring = join(Box::new(|(), cx| Ok(cx.attempt)));
+    assert_eq!(output(&ring, "a"), Ok(1));
+    barrier.wait();
 }

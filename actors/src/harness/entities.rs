@@ -155,7 +155,10 @@ impl World {
         tables.map_or(Some(MemoryTables::default()), |tables| MemoryTables::of(tables).ok())
     }
 
-    pub(super) fn has_due_entities(&self) -> bool {
+    /// Whether a message, timer or job is left.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_due_entities(&self) -> bool {
         self.idle_time().is_some()
     }
 

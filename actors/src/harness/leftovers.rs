@@ -15,7 +15,7 @@ use simpledynamo_protocol::{
     record::{Datum, Key, Record},
     time::WallMillis,
 };
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 /// With the default policy, a cancelled try can hold its job for less than this.
 const CANCELLATION_TIME: Duration = Duration::from_secs(45);
@@ -55,16 +55,11 @@ fn leftovers_at(key: &Key, stored: &StoredEntity) -> Vec<Leftover> {
 }
 
 impl World {
-    /// The leftovers in the newest record of each key.
+    /// The leftovers at all replicas, because a write that only some have may not be chosen yet.
     fn leftovers(&self) -> Vec<Leftover> {
-        let mut newest = BTreeMap::<Key, Record>::new();
-        for (key, record) in self.remaining().flat_map(|node| node.disk.rows()) {
-            if newest.get(&key).is_none_or(|other| other.stamp < record.stamp) {
-                newest.insert(key, record);
-            }
-        }
         let mut leftovers = Vec::new();
-        for (key, Record { datum, .. }) in &newest {
+        for (key, Record { datum, .. }) in self.remaining().flat_map(|node| node.disk.rows()) {
+            let (key, datum) = (&key, &datum);
             if let Some(stored) = StoredEntity::without_tables(datum).filter(|it| !it.is_paused) {
                 leftovers.extend(leftovers_at(key, &stored));
             }
@@ -78,12 +73,6 @@ impl World {
         }
         leftovers
     }
-
-    #[doc(hidden)]
-    #[must_use]
-    pub fn has_leftovers(&self) -> bool {
-        !self.leftovers().is_empty()
-    }
 }
 
 impl Sim {
@@ -93,7 +82,7 @@ impl Sim {
     /// # Errors
     /// An actor has panicked, or an invariant was violated.
     #[doc(hidden)]
-    pub fn finish_leftovers(&mut self, limit: Duration) -> Result<Vec<String>, Failure> {
+    pub fn finish_leftovers(&mut self, limit: Duration) -> Result<BTreeSet<String>, Failure> {
         self.event_log.borrow_mut().has_stopped_timers = true;
         let until = self.elapsed().saturating_add(limit).saturating_add(CANCELLATION_TIME);
         loop {

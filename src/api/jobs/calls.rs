@@ -2,7 +2,7 @@
 //! its end.
 
 use super::{
-    JobCx, JobReports, JobWorker, RetryPolicy,
+    JobCx, JobError, JobReports, JobWorker, RetryPolicy,
     context::TryState,
     functions::{JobFunction, TryResult},
     threads::{BLOCKED_AFTER, JobCall, JobThread, RunningCall},
@@ -12,7 +12,7 @@ use simpledynamo_data::entity::jobs::{self, LeasedJob};
 use std::{future::pending, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long a thread may take to drop a future. It is blocked otherwise.
+/// How long a thread may take to end a try. It is blocked otherwise.
 const DROP_TIME: Duration = Duration::from_millis(500);
 
 /// How a call has ended. The function no longer runs, unless it blocks its thread.
@@ -46,7 +46,8 @@ impl Call<'_> {
         let unfinished = tokio::select! {
             biased;
             result = &mut end => {
-                return CallEnd::Returned(result.unwrap_or_else(|_| Err("the job thread has ended".into())));
+                let result = result.unwrap_or_else(|_| Err("the job thread has ended".into()));
+                return CallEnd::Returned(result.map_err(|error| self.explain(error)));
             }
             _ = worker.interrupted.wait() => CallEnd::Interrupted,
             reason = self.crash() => return CallEnd::Crashed(reason),
@@ -58,12 +59,23 @@ impl Call<'_> {
             return CallEnd::NotStarted;
         }
         state.drop_future();
-        let last =
-            if thread.is_some() { timeout(DROP_TIME, end).await.ok() } else { Some(end.await) };
-        match last {
-            Some(Ok(Ok(result))) => CallEnd::Returned(Ok(result)),
+        // A blocking try ends with the process, and must not use up one of the job's tries.
+        match timeout(DROP_TIME, end).await {
+            Ok(Ok(Ok(result))) => CallEnd::Returned(Ok(result)),
             _ => unfinished,
         }
+    }
+
+    /// Adds the cause to the error of a try that has passed its time-out.
+    fn explain(&self, mut error: JobError) -> JobError {
+        if let Some(limit) = self.policy.timeout
+            && self.state.age() >= Some(limit)
+        {
+            self.state.cancel();
+            let colon = if error.reason.is_empty() { "" } else { ": " };
+            error.reason = format!("it took longer than {limit:?}{colon}{}", error.reason);
+        }
+        error
     }
 
     async fn crash(&self) -> &'static str {

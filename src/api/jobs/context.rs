@@ -2,7 +2,7 @@
 
 use crate::api::Ring;
 use simpledynamo_protocol::record::Key;
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 use tokio::{sync::SetOnce, time::Instant};
 
 /// A job function's context.
@@ -58,6 +58,11 @@ impl TryState {
     pub(super) fn withdraw(&self) -> bool {
         let _ = self.start.set(None);
         self.start.get() == Some(&None)
+    }
+
+    /// The time since the first poll.
+    pub(super) fn age(&self) -> Option<Duration> {
+        Some(self.start.get()?.as_ref()?.elapsed())
     }
 
     pub(super) async fn started(&self) -> Option<Instant> {

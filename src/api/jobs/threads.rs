@@ -261,10 +261,8 @@ impl JobCall {
         tokio::select! {
             biased;
             result = work => Some(result),
-            Some(()) = time_out => {
-                state.cancel();
-                Some(Err(format!("it took longer than {:?}", timeout?).into()))
-            }
+            // The node's thread adds the reason.
+            Some(()) = time_out => Some(Err("".into())),
         }
     }
 }

@@ -90,7 +90,7 @@ impl JobTry<'_> {
             let bytes = if let TryReport::Result(body) = &report { body.len() } else { 0 };
             let is_obsolete = self.without_slot(bytes, self.report(report.clone(), span)).await;
             if !is_obsolete {
-                self.log(&report, attempt, &reason);
+                self.log(&report, attempt.min(self.policy.tries), &reason);
             } else if outcome == SpanOutcome::DeadLetter {
                 outcome = SpanOutcome::Failed;
             }

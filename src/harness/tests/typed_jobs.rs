@@ -205,7 +205,7 @@ fn a_job_whose_last_try_dies_with_its_node_answers() {
     await_tries(&mut t, 1);
     NODES.into_iter().for_each(|node| t.crash(node));
     NODES.into_iter().for_each(|node| t.restart(node).keep_disk());
-    assert!(matches!(&answers(t)[..], [Err((Exhausted, why, _))] if why.contains("may have died")));
+    assert!(matches!(&answers(t)[..], [Err((Exhausted, why, 1))] if why.contains("may have died")));
 }
 
 #[test]

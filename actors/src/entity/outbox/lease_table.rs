@@ -261,11 +261,8 @@ impl Entry {
         }
         match successor {
             _ if has_restarted => Some(LeaseRequest::Remove(expiry)),
-            Successor::Nothing => None,
-            Successor::Failure if is_early => None,
-            Successor::Try { .. } | Successor::Delivery | Successor::Failure => {
-                Some(LeaseRequest::Revoke(expiry))
-            }
+            Successor::Nothing | Successor::Failure => None,
+            Successor::Try { .. } | Successor::Delivery => Some(LeaseRequest::Revoke(expiry)),
         }
     }
 }

@@ -205,6 +205,11 @@ fn take_report(job: &mut StoredJob, id: TryId, report: TryReport, now: WallMilli
             job.not_before = now.saturating_add(pause_millis).min(NEVER / 2);
         }
         TryReport::Exhausted { error } if lease.is_some() && !has_ended => {
+            // A worker that finds no try left does not call the function.
+            if is_latest && lease.is_some_and(|it| it.is_counted && it.attempt > it.terms.tries_max)
+            {
+                job.tries -= 1;
+            }
             job.progress.ending = Some(JobEnding::Exhausted(error.into()));
             job.last_error = Bytes::new();
         }
