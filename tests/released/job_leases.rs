@@ -30,7 +30,10 @@ fn check(archive: &str, is_restored: bool) {
         program
             .with::<Courier>()
             .worker(DELIVER, move |input, cx| ready(Ok(deliver(input, cx))))
-            .job(NOTIFY, move |input, cx| ready(Ok::<_, String>(drop(notify(input, cx)))))
+            .job(NOTIFY, move |input, cx| {
+                notify(input, cx);
+                ready(Ok::<_, String>(()))
+            })
     });
     cluster.nodes.wait_in_sync();
     if is_restored {

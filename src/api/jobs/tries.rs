@@ -200,7 +200,7 @@ impl JobTry<'_> {
             Ok(LeaseReply::Deliver { database, body }) => {
                 self.deliver(database, &body, Some(span)).await
             }
-            Ok(LeaseReply::Answered(report)) => self.record_answer(report, began, Some(span)),
+            Ok(LeaseReply::Answered(report)) => self.record_answer(*report, began, Some(span)),
             Ok(LeaseReply::Accepted | LeaseReply::NoClaim | LeaseReply::Granted(_)) => {}
             Err(error) => self.warn_of_unfinished(error),
         }

@@ -85,7 +85,7 @@ pub enum LeaseReply {
         body: Bytes,
     },
     /// The entity has got the answer of its claim.
-    Answered(DeliveryReport),
+    Answered(Box<DeliveryReport>),
 }
 
 impl LeaseRequest {
@@ -135,7 +135,9 @@ impl LeaseReply {
                 database: Database::new(usize::try_from(*database).ok()?)?,
                 body: Bytes::from_owner(body.clone()),
             },
-            [Frame::Int(5), report] => LeaseReply::Answered(DeliveryReport::read(report.clone())?),
+            [Frame::Int(5), report] => {
+                LeaseReply::Answered(DeliveryReport::read(report.clone())?.into())
+            }
             _ => return None,
         })
     }

@@ -53,7 +53,7 @@ fn at_claim(
             if entity.open_jobs.iter().any(|open| open.key == job_key) =>
         {
             entity.claims.remove(index);
-            answer_entity(exec, key, entity, job_key, &body).map(LeaseReply::Answered)
+            Ok(LeaseReply::Answered(answer_entity(exec, key, entity, job_key, &body)?.into()))
         }
         LeaseRequest::Report(_, TryReport::Result(_) | TryReport::Finished) => {
             entity.claims.remove(index);

@@ -221,10 +221,10 @@ proptest! {
     fn claims_and_leases_are_stored_and_never_misread(
         (mut ours, _) in twins(),
         (key, input, answer) in (text(), text(), text()),
-        (node, incarnation, number, renewals): (u32, u64, u64, u64),
-        (is_counted, is_revoked, was_released_early): (bool, bool, bool),
+        (node, incarnation, number, renewals) in any::<(u32, u64, u64, u64)>(),
+        (is_counted, is_revoked, was_released_early) in any::<(bool, bool, bool)>(),
         (delivery, ending) in (delivery(), 0..4_usize),
-        (at, byte): (prop::sample::Index, u8),
+        (at, byte) in any::<(prop::sample::Index, u8)>(),
     ) {
         let terms = LeaseTerms { id: TryId { node, incarnation, number }, tries_max: number, grace_millis: 7 };
         let endings = [JobEnding::Result(input.clone()), JobEnding::Cancelled, JobEnding::Exhausted(key.clone())];
