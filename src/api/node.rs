@@ -78,7 +78,7 @@ pub(crate) fn serve(
     let producer = recorder.as_ref().map_or_else(random_producer, |it| Ok(it.first_producer()))?;
     let ring = Ring::new(requests, runtime::Handle::current(), Some(embedded), producer);
     let ring = Ring { recorder, ..ring };
-    // A job's lease would expire during a wait for admission. The number of workers limits its commands.
+    // A job's lease would expire during a wait for admission. The worker's slots limit its commands.
     let worker = jobs::start(functions, executor.clone().admitted(), &node, &ring, has_job_thread)?;
     let has_code = entities != EntityTypes::NONE || worker.is_some() || !actors.is_empty();
     let singletons = Singletons::new(&node, &executor);

@@ -10,6 +10,7 @@ use super::{
 };
 use crate::types::{Outcome, Reply};
 use crate::{Ring, api::awaited_outputs};
+use simpledynamo_actors::harness::LeftoverScope;
 use simpledynamo_data::entity::{EntityTypes, topics::is_topic};
 use simpledynamo_protocol::{
     checker::{
@@ -292,8 +293,11 @@ impl Scenario {
             return Ok(());
         }
         self.checks.awaited = self.sim.awaited_work()?;
-        if has_leftovers && self.checks.awaited.is_empty() {
-            self.checks.leftovers = self.sim.finish_leftovers(self.time_limit)?;
+        let awaits_program = !self.checks.awaited.is_empty();
+        if has_leftovers && (self.checks.allows_dead_letters || !awaits_program) {
+            let scope =
+                if awaits_program { LeftoverScope::RunnableJobs } else { LeftoverScope::All };
+            self.checks.leftovers = self.sim.finish_leftovers(scope, self.time_limit)?;
         }
         Ok(())
     }

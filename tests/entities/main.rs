@@ -39,6 +39,7 @@ mod job_scenes;
 mod job_threads;
 mod jobs;
 mod large_ring;
+mod leftovers;
 mod long_runs;
 #[path = "../../actors/tests/fixtures/mailbox.rs"]
 mod mailbox;

@@ -74,6 +74,9 @@ mod topics;
 mod wire;
 mod world;
 
+#[doc(hidden)]
+pub use leftovers::LeftoverScope;
+
 #[cfg(feature = "broken-rules")]
 pub use crate::broken;
 pub use beside::Beside;

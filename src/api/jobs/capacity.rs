@@ -103,11 +103,12 @@ impl CapacityState {
 impl JobClaimer for Capacity {
     fn claim(&self, name: &str, earlier: usize) -> Option<LeaseTerms> {
         let mut state = self.state.lock();
-        let &(policy, ref slots) = state.names.get(name)?;
-        if slots.claimable() <= earlier || !self.has_leases() {
+        let now = Instant::now();
+        let number = state.last_id.number + 1;
+        let &mut (policy, ref mut slots) = state.names.get_mut(name)?;
+        if !self.has_leases() || !slots.claim(now, number, earlier) {
             return None;
         }
-        let now = Instant::now();
         while let Some((_, &issued)) = state.issued.first_key_value()
             && (state.issued.len() >= ISSUED_MAX || now > issued + 2 * LEASE_TIME)
         {

@@ -173,8 +173,12 @@ impl HeldLease {
         let key = database.key(entity);
         let answer = async || self.execute(&key, jobs::answer(entity, self.key(), body)).await;
         let answered = repeat(REPORT_TIME_MAX, answer).await;
-        let report = if answered.is_ok() { TryReport::Finished } else { TryReport::NotStarted };
-        self.report(report, REPORT_TIME_MAX).await?;
+        if answered.is_ok() {
+            self.report(TryReport::Finished, REPORT_TIME_MAX).await?;
+        } else if self.timed.is_none() {
+            // A timed lease has stored no result. It must expire, so that the next try counts.
+            self.report(TryReport::NotStarted, REPORT_TIME_MAX).await?;
+        }
         Ok(DeliveryReport::read(answered?))
     }
 }

@@ -192,7 +192,8 @@ impl JobWorker {
             let is_new = !self.active.borrow().contains_key(&key);
             let lease = HeldLease::new(self.executor.clone(), key, claim.terms, false);
             let lease = lease.claimed_at(entity, issued);
-            if is_new && self.capacity.with_slots(name, JobSlots::take_for_claim) == Some(true) {
+            let take = |slots: &mut JobSlots| slots.take_for_claim(claim.terms.id.number);
+            if is_new && self.capacity.with_slots(name, take) == Some(true) {
                 self.spawn_try(lease, Some(job));
             } else {
                 self.give_back(lease);

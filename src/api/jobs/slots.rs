@@ -17,11 +17,19 @@ const OFFER_LIFETIME: Duration = Duration::from_secs(6);
 const REPORTS_BYTES_MAX: usize = 16 << 20;
 const REPORT_BYTES_MIN: usize = 16 << 10;
 
+/// An unreported claim counts for this long. Its write may have been discarded, and so it reserves no
+/// slot, but a burst of claims beyond the slots would cost a transaction each.
+const CLAIM_COUNTS_FOR: Duration = Duration::from_millis(250);
+/// The unreported claims beyond two for each free slot.
+const SPARE_CLAIMS: usize = 8;
+
 pub(super) struct JobSlots {
     free: usize,
     report_bytes: usize,
     /// Whether all threads that could run these jobs are blocked.
     pub(super) is_blocked: bool,
+    /// The recent claims that have not been reported, by the numbers of their tries.
+    claims: BTreeMap<u64, Instant>,
     queue: VecDeque<Key>,
     /// The time of the last offer of each job in `queue`.
     offered: BTreeMap<Key, Instant>,
@@ -33,6 +41,7 @@ impl JobSlots {
             free: count,
             report_bytes: 0,
             is_blocked: false,
+            claims: BTreeMap::new(),
             queue: VecDeque::new(),
             offered: BTreeMap::new(),
         }
@@ -42,13 +51,25 @@ impl JobSlots {
         if self.is_blocked || self.report_bytes >= REPORTS_BYTES_MAX { 0 } else { self.free }
     }
 
-    /// The slots for new jobs, which must not overtake the offered ones.
-    pub(super) fn claimable(&self) -> usize {
-        if self.queue.is_empty() { self.available() } else { 0 }
+    /// Whether a new job may be claimed beside `earlier` ones of its handler. It must not overtake
+    /// the offered ones.
+    pub(super) fn claim(&mut self, now: Instant, number: u64, earlier: usize) -> bool {
+        while let Some(old) =
+            self.claims.first_entry().filter(|it| *it.get() + CLAIM_COUNTS_FOR <= now)
+        {
+            old.remove();
+        }
+        let free = if self.queue.is_empty() { self.available() } else { 0 };
+        let may_claim = earlier < free && self.claims.len().saturating_sub(SPARE_CLAIMS) / 2 < free;
+        if may_claim {
+            self.claims.insert(number, now);
+        }
+        may_claim
     }
 
-    /// Takes a slot for a claimed job, if one is left.
-    pub(super) fn take_for_claim(&mut self) -> bool {
+    /// Takes a slot for a reported claim, if one is left.
+    pub(super) fn take_for_claim(&mut self, number: u64) -> bool {
+        self.claims.remove(&number);
         let is_free = self.available() > 0;
         self.free -= usize::from(is_free);
         is_free
@@ -110,16 +131,24 @@ mod tests {
 
     #[test]
     fn offers_blocked_threads_and_waiting_reports_leave_no_slot_for_a_claim() {
-        let mut slots = JobSlots::new(2);
-        slots.offer(Instant::now(), Key::from("a"));
-        assert_eq!(slots.claimable(), 0);
-        slots.take(Instant::now()).unwrap();
-        assert_eq!(slots.claimable(), 1);
+        let (mut slots, now) = (JobSlots::new(2), Instant::now());
+        let claimable = |slots: &mut JobSlots| (0..9).filter(|it| slots.claim(now, 0, *it)).count();
+        slots.offer(now, Key::from("a"));
+        assert_eq!(claimable(&mut slots), 0);
+        slots.take(now).unwrap();
+        assert_eq!(claimable(&mut slots), 1);
         slots.release(REPORTS_BYTES_MAX);
-        assert!(!slots.take_for_claim());
+        assert!(!slots.take_for_claim(0));
         slots.reported(REPORTS_BYTES_MAX);
-        assert_eq!(slots.claimable(), 2);
+        assert_eq!(claimable(&mut slots), 2);
         slots.is_blocked = true;
-        assert_eq!(slots.claimable(), 0);
+        assert_eq!(claimable(&mut slots), 0);
+    }
+
+    #[test]
+    fn a_burst_gets_few_claims_beyond_the_slots_and_discarded_ones_expire() {
+        let (mut slots, now) = (JobSlots::new(3), Instant::now());
+        assert_eq!((0..512).filter(|it| slots.claim(now, *it, 0)).count(), 2 * 3 + SPARE_CLAIMS);
+        assert!(slots.claim(now + CLAIM_COUNTS_FOR, 512, 0));
     }
 }

@@ -67,6 +67,15 @@ impl TimedLease {
             LeaseRequest::Report(_, TryReport::Finished) => jobs::finish(job),
             LeaseRequest::Revoke(_) | LeaseRequest::Remove(_) => return Ok(LeaseReply::Obsolete),
         };
-        execute(command).await.map(|_| LeaseReply::Accepted)
+        match execute(command).await {
+            // A repetition could find the job due, and would count a further try.
+            Err(error)
+                if error.is_unknown()
+                    && !matches!(request, LeaseRequest::Report(_, TryReport::Finished)) =>
+            {
+                Ok(LeaseReply::Accepted)
+            }
+            outcome => outcome.map(|_| LeaseReply::Accepted),
+        }
     }
 }

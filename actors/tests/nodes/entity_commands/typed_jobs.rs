@@ -305,3 +305,17 @@ fn a_claim_is_not_restored_beside_a_node_that_cannot_read_it() {
     let restore = ["RESTORE".into(), "owner/b".into(), "0".into(), dump.to_vec().into()];
     assert!(keys.execute(&restore).unwrap_err().contains("data format 13"));
 }
+
+#[test]
+fn a_job_does_not_answer_an_entity_that_has_yet_to_create_it_again() {
+    let mut keys = keys();
+    begin(&mut keys).unwrap();
+    let backup = keys.stored[KEY].clone();
+    deliver(&mut keys);
+    let job = keys.stored.keys().find(|key| jobs::is_job(key)).unwrap().clone();
+    keys.stored.insert(KEY.into(), backup);
+    keys.execute(&args_of(jobs::bury(&job, 0, "down"))).unwrap();
+    (0..2).for_each(|_| deliver(&mut keys));
+    answer(&mut keys, &job, &success(&job, "paid")).unwrap();
+    assert_eq!(answers(&mut keys), ["paid"]);
+}

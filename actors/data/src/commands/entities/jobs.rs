@@ -245,7 +245,12 @@ fn load_if_open(
         }
         entity => entity?,
     };
-    Ok(entity.open_jobs.iter().any(|it| it.key == job).then(|| Rc::unwrap_or_clone(entity)))
+    // A restore has rewound the entity to before the job's creation, so the job will run again.
+    let starts =
+        |it: &OutgoingMessage| it.to == job && JobRequest::of(it) != Some(JobRequest::Cancel);
+    let is_open =
+        entity.open_jobs.iter().any(|it| it.key == job) && !entity.outbox.iter().any(starts);
+    Ok(is_open.then(|| Rc::unwrap_or_clone(entity)))
 }
 
 /// Stores an answer in its entity's own outbox, with the `short` body if its own does not fit.
