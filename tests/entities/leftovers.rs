@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use simpledynamo::{
     Cx, Handle, Job, JobAnswer, JobCx, JobId, entity,
-    harness::{Failure, Simulation, ms},
+    harness::{Config, Failure, Simulation, ms},
 };
 
 const WAIT: Job<(), ()> = Job::new("wait");
@@ -49,7 +49,9 @@ fn finish_after(action: Do) -> Result<(), Failure> {
         Ok(())
     };
     let simulation = Simulation::new().with::<Poller>().worker(WAIT, wait);
-    let mut t = simulation.time_limit(ms(1_000)).start(1)?;
+    // Slow disks keep the rounds of a loop few.
+    let config = Config { sync: ms(40)..ms(41), ..Config::new(1) };
+    let mut t = simulation.time_limit(ms(1_000)).start_cluster(config)?;
     let poller = t.ring(5554).get::<Poller>("a");
     t.block_on(poller.ask(action))?.unwrap();
     t.finish().map(drop)
