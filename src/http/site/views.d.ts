@@ -57,7 +57,7 @@ export interface EntityReport {
   timers: Listed<Tries & { name: string | null; message: string; payload: Payload; due: number; period_millis: number | null }>;
   outgoing: Listed<Tries & { kind: string; to: string; message: string; payload: Payload; due: number | null }>;
   subscriptions: Listed<Tries & { topic: string; message: string; position: number }>;
-  jobs: Listed<Tries & { name: string; key: string; payload: Payload | null; due: number | null }>;
+  jobs: Listed<Tries & { name: string; key: string; payload: Payload | null; due: number | null; node: number | null }>;
   warnings: string[];
 }
 
