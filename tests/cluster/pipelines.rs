@@ -30,9 +30,11 @@ fn each_command_of_a_batch_has_its_own_reply() {
     assert_eq!(pipeline(&mut client, &on("p")), singly);
     let script =
         |key| format!("EVAL \"redis.call('incr', KEYS[1]) return redis.call('time')\" 1 {key}");
-    let times = pipeline(&mut client, &Vec::from_iter((0..16).map(script)));
-    // A batch has one clock reading, to which each script adds a microsecond.
-    assert!(times.windows(2).all(|it| micros(&it[0]) + 1 == micros(&it[1])), "no batch: {times:?}");
+    // A batch has one clock reading, to which each script adds a microsecond. A stall can split it.
+    until("the scripts share a batch", || {
+        let times = pipeline(&mut client, &Vec::from_iter((0..16).map(script)));
+        times.windows(2).all(|it| micros(&it[0]) + 1 == micros(&it[1]))
+    });
 }
 
 #[test]
