@@ -1,8 +1,10 @@
 //! Generic key commands: `DEL`, `RENAME`, `COPY`, `OBJECT`, `DUMP`, `RESTORE` and others.
 
 use super::{
-    SLOW_READ, SLOW_WRITE, arity_error, entities::give_keys_to_claims, hashes, help, no_subcommand,
-    sort, strings::native,
+    SLOW_READ, SLOW_WRITE, arity_error,
+    entities::{give_keys_to_claims, keep_running_tries},
+    hashes, help, no_subcommand, sort,
+    strings::native,
 };
 use crate::{
     acl::KeyAccess,
@@ -321,6 +323,10 @@ fn restore(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
             return Err(
                 "ERR the key has data format 13: first start all nodes with the new program".into(),
             );
+        }
+        KeyData::Entity(mut entity) if entity.is_paused => {
+            keep_running_tries(exec, key, Rc::make_mut(&mut entity))?;
+            KeyData::Entity(entity)
         }
         other => other,
     };

@@ -1,6 +1,7 @@
 //! Typed jobs: their entity's database, and answers that no handler takes at once.
 
 use super::{Keys, VALUE_BYTES, args_of};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use simpledynamo_actors::entity::{self, Cx, Entity, EntityTypes, Handle, Job, JobAnswer};
 use simpledynamo_data::{
@@ -11,11 +12,12 @@ use simpledynamo_data::{
             Claim, ClaimerSlot, JobClaimer, LeaseExpiry, LeaseReply, LeaseRequest, LeaseTerms,
             TryId, TryReport,
         },
-        state,
+        pause, state,
     },
     frame::Frame,
-    types::StoredEntity,
-    value::{Key, database::Database},
+    rdb,
+    types::{KeyData, StoredEntity},
+    value::{CollectionType, Key, database::Database},
 };
 use std::sync::Arc;
 
@@ -318,4 +320,85 @@ fn a_job_does_not_answer_an_entity_that_has_yet_to_create_it_again() {
     (0..2).for_each(|_| deliver(&mut keys));
     answer(&mut keys, &job, &success(&job, "paid")).unwrap();
     assert_eq!(answers(&mut keys), ["paid"]);
+}
+
+/// The command with which `dynamo restore --replace` would rewind the key to this moment.
+fn backup(keys: &Keys, key: &[u8]) -> [Bytes; 5] {
+    let mut entity = StoredEntity::without_tables(&keys.stored[key].0).unwrap();
+    entity.release_tries();
+    entity.is_paused = true;
+    let payload = rdb::dump(&mut KeyData::Entity(entity.into())).unwrap();
+    ["RESTORE".into(), key.to_vec().into(), "0".into(), payload.into(), "REPLACE".into()]
+}
+
+fn restore(keys: &mut Keys, backup: &[Bytes; 5]) {
+    keys.execute(backup).unwrap();
+    assert_eq!(keys.execute(&pause::command(&backup[1])), Ok(Frame::Int(1)));
+}
+
+#[test]
+fn a_restored_job_awaits_its_running_try_which_cannot_exhaust_it() {
+    let mut keys = keys();
+    let job = &started_job(&mut keys);
+    let backup = backup(&keys, job);
+    assert_eq!(acquire(&mut keys, job, 1), Some(1));
+    restore(&mut keys, &backup);
+    assert_eq!(acquire(&mut keys, job, 2), None);
+    let last = TryReport::Exhausted { error: "down".into() };
+    request(&mut keys, job, job, LeaseRequest::Report(terms(1).id, last));
+    assert_eq!(acquire(&mut keys, job, 2), Some(1));
+}
+
+#[test]
+fn a_restored_result_is_delivered_again() {
+    let mut keys = keys();
+    let job = &started_job(&mut keys);
+    acquire(&mut keys, job, 1);
+    let result = TryReport::Result(success(job, "paid").into());
+    request(&mut keys, job, job, LeaseRequest::Report(terms(1).id, result));
+    let backup = backup(&keys, job);
+    restore(&mut keys, &backup);
+    request(&mut keys, job, job, LeaseRequest::Report(terms(1).id, TryReport::Finished));
+    let reply = request(&mut keys, job, job, LeaseRequest::Acquire(terms(2)));
+    assert!(matches!(reply, LeaseReply::Deliver { .. }), "{reply:?}");
+}
+
+#[test]
+fn the_cancellation_of_a_restored_claim_awaits_its_try() {
+    let mut keys = keys();
+    let job = &claimed_jobs(&mut keys, 1);
+    let cancellation = jobs::cancellation(str::from_utf8(job).unwrap());
+    keys.edit(KEY, |entity| entity.outbox.push_back(cancellation));
+    let backup = backup(&keys, KEY);
+    restore(&mut keys, &backup);
+    (0..3).for_each(|_| deliver(&mut keys));
+    assert!(answers(&mut keys).is_empty());
+    request(&mut keys, job, job, LeaseRequest::Report(terms(1).id, TryReport::Interrupted));
+    deliver(&mut keys);
+    assert_eq!(answers(&mut keys), ["Cancelled"]);
+}
+
+#[test]
+fn a_claim_stays_a_claim_if_a_client_restores_its_dump() {
+    let mut keys = keys();
+    let job = &claimed_jobs(&mut keys, 1);
+    // Without a slot, no older node is known.
+    keys.context.entities = keys.context.entities.with_claimer(None);
+    let Ok(Frame::Bulk(dump)) = keys.redis("DUMP owner/a") else { panic!("no dump") };
+    let mut command = backup(&keys, KEY);
+    command[3] = dump.to_vec().into();
+    keys.execute(&command).unwrap();
+    assert_eq!((stored_entity(&keys).claims.len(), keys.stored.contains_key(job)), (1, false));
+}
+
+#[test]
+fn a_restore_replaces_a_damaged_entity_or_job() {
+    let mut keys = keys();
+    let job = started_job(&mut keys);
+    for key in [KEY, &job] {
+        let backup = backup(&keys, key);
+        let damaged = KeyData::Packed(CollectionType::Entity, [0xff; 3][..].into());
+        keys.stored.get_mut(key).unwrap().0 = damaged.store(None);
+        restore(&mut keys, &backup);
+    }
 }

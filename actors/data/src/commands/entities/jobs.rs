@@ -58,14 +58,33 @@ pub(super) fn create(
 ) -> Result<(), Stop> {
     exec.within(Database::ZERO, |exec| {
         // A restore may have written the same job, and its entity may not be restored yet.
-        let is_paused = load(exec, key)?.is_paused;
+        let before = load(exec, key)?;
+        let is_paused = before.is_paused;
         // The message of a restored claim has the try of that claim.
         let tries = delivery.failures;
         let delivery = DeliveryState { failures: 0, ..delivery };
         let job =
             StoredJob { input, tries, answer_to, delivery, is_paused, ..StoredJob::default() };
-        store_job(exec, key, StoredJob { not_before: exec.wall(), ..job })
+        let mut stored = StoredJob { not_before: exec.wall(), ..job }.into_stored();
+        stored.inherit_leases(&before);
+        store(exec, key, stored)
     })
+}
+
+/// Prepares a restore's write of `key`. The tries that run meanwhile keep their leases, or the
+/// restored jobs would run beside them.
+pub(crate) fn keep_running_tries(
+    exec: &mut Execution,
+    key: &[u8],
+    restored: &mut StoredEntity,
+) -> Result<(), Stop> {
+    // The key may be damaged, or hold another type.
+    match exec.get(key)?.and_then(|live| live.content.collection::<StoredEntity>()) {
+        Some(replaced) if jobs::is_job(key) => restored.inherit_leases(replaced),
+        Some(_) => give_keys_to_claims(exec, key)?,
+        None => {}
+    }
+    Ok(())
 }
 
 /// Executes [`jobs::postpone`].
@@ -176,7 +195,9 @@ pub(super) fn deliver(
     };
     let tries = match request {
         JobRequest::Start { is_answered: false } => return create(exec, &to, body, None, delivery),
-        JobRequest::Start { is_answered: true } if sender.outbox.iter().any(cancels) => {
+        JobRequest::Start { is_answered: true }
+            if sender.outbox.iter().any(cancels) && !has_lease(exec, &to)? =>
+        {
             delivery.failures
         }
         JobRequest::Start { is_answered: true } => {
@@ -194,6 +215,12 @@ pub(super) fn deliver(
     let answer = close(sender, key, &to, answer_body(&to, JobEnd::Cancelled, b"", tries));
     sender.outbox.extend(answer);
     Ok(())
+}
+
+/// A job that is yet to be created has one if a restore has rewound its entity.
+fn has_lease(exec: &mut Execution, key: &[u8]) -> Result<bool, Stop> {
+    let job = exec.within(Database::ZERO, |exec| load_job(exec, key))?;
+    Ok(job.is_some_and(|job| !job.progress.leases.is_empty()))
 }
 
 /// Deletes a job, and returns its tries. A job that has a result, or a try that may still run, stays

@@ -204,7 +204,10 @@ fn take_report(job: &mut StoredJob, id: TryId, report: TryReport, now: WallMilli
         TryReport::Failed { pause_millis, .. } if is_latest && !has_ended => {
             job.not_before = now.saturating_add(pause_millis).min(NEVER / 2);
         }
-        TryReport::Exhausted { error } if lease.is_some() && !has_ended => {
+        // A restore may have given the job its tries back.
+        TryReport::Exhausted { error }
+            if lease.is_some_and(|lease| lease.attempt <= job.tries) && !has_ended =>
+        {
             // A worker that finds no try left does not call the function.
             if is_latest && lease.is_some_and(|it| it.is_counted && it.attempt > it.terms.tries_max)
             {

@@ -17,6 +17,7 @@ mod tables;
 mod topics;
 
 pub(super) use claims::give_keys_to_claims;
+pub(super) use jobs::keep_running_tries;
 
 use super::arity_error;
 use crate::commands::execution::Stop;

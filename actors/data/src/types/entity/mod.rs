@@ -166,6 +166,17 @@ impl StoredEntity {
         }
     }
 
+    /// Takes the leases of the running tries of the job that this one replaces. The lease for the
+    /// delivery of a result is none of them: its holder would delete this job as answered.
+    pub(crate) fn inherit_leases(&mut self, replaced: &StoredEntity) {
+        let Some(before) = &replaced.job_progress else { return };
+        let is_of_try = |lease: &Lease| lease.is_counted || before.result().is_none();
+        let leases = Vec::from_iter(before.leases.iter().copied().filter(is_of_try));
+        if !leases.is_empty() {
+            self.job_progress.get_or_insert_default().leases = leases;
+        }
+    }
+
     /// Adds a timer, which fires after all others with its time.
     pub(crate) fn set_timer(&mut self, timer: Timer) {
         self.timers.push(Timer { precedes_end: false, ..timer });
