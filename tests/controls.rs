@@ -13,7 +13,7 @@ use simpledynamo_actors::broken::Rule;
 type Scene = fn(Config) -> Result<(), Failure>;
 
 /// Each rule with its scene and its symptom.
-const SCENES: [(Rule, Scene, &str); 7] = [
+const SCENES: [(Rule, Scene, &str); 10] = [
     (Rule::HoldersReminded, the_holder_misses_its_own_write, "a job is late"),
     (Rule::LeaseNamesTry, one_clock_is_ahead, "a job runs twice"),
     (Rule::LeaseEndsWithHolder, the_holder_dies, "a job is late"),
@@ -21,6 +21,9 @@ const SCENES: [(Rule, Scene, &str); 7] = [
     (Rule::EarlyReleaseOnce, the_job_takes_its_nodes_with_it, "a third node"),
     (Rule::AnswerAwaitsTries, a_running_job_is_cancelled, "its answer"),
     (Rule::ResultStoredFirst, the_holder_dies_after_the_answer, "runs after its answer"),
+    (Rule::ExpiryConditional, a_renewal_overtakes_an_expiry, "a job runs twice"),
+    (Rule::LateStartRenews, the_holder_starts_late, "runs after its answer"),
+    (Rule::LeasesOutlastRestore, a_restore_meets_a_running_try, "beside another try"),
 ];
 
 #[test]

@@ -2,14 +2,38 @@
 
 use serde::{Deserialize, Serialize};
 use simpledynamo::{
-    Cx, Handle, Job, JobAnswer, JobCx, JobError, JobId, RetryPolicy, entity,
+    Cx, Handle, Job, JobAnswer, JobCx, JobError, JobId, Look, RetryPolicy, entity,
     harness::{
-        Cluster, Command, Config, Failure, Scenario, Simulation, events::on, message, ms, sleep,
+        Cluster, Command, Config, Failure, Key, Scenario, Simulation, events::on, message, ms,
+        sleep,
     },
 };
-use simpledynamo_actors::settings::Replication;
-use simpledynamo_protocol::{message::chain::Acked, ring::NodeId};
-use std::{cell::RefCell, collections::BTreeMap, future::pending, time::Duration};
+use simpledynamo_actors::{
+    broken::{Rule, is_broken},
+    settings::Replication,
+};
+use simpledynamo_data::{
+    entity::{
+        leases::{LeaseReply, LeaseRequest},
+        pause,
+    },
+    operation::TypedCommand,
+    rdb,
+    types::{KeyData, StoredEntity},
+};
+use simpledynamo_protocol::{
+    checker::history::Outcome,
+    command::Reply,
+    message::{Outcome::Done as Executed, chain::Acked},
+    ring::NodeId,
+};
+use std::{
+    cell::{OnceCell, RefCell},
+    collections::BTreeMap,
+    future::pending,
+    rc::Rc,
+    time::Duration,
+};
 
 pub(crate) const WORK: Job<Plan, u64> = Job::new("work");
 
@@ -75,7 +99,7 @@ async fn work(plan: Plan, cx: JobCx) -> Result<u64, JobError> {
     Ok(cx.attempt)
 }
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Order {
     pub(crate) jobs: Vec<JobId>,
     /// The result of each answer, or the kind of its failure with its tries.
@@ -109,14 +133,28 @@ impl Handle<Done> for Order {
     }
 }
 
-entity!(Order as "order": Do, Done);
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Show;
+
+impl Look<Show> for Order {
+    type Reply = Order;
+    fn look(&self, _: Show, _: &Cx<Self>) -> Order {
+        self.clone()
+    }
+}
+
+entity!(Order as "order": Do, Done, Show);
 
 pub(crate) fn simulation() -> Simulation {
+    simulation_without_worker().worker(WORK, work)
+}
+
+pub(crate) fn simulation_without_worker() -> Simulation {
     let follow = async |job: String, _| {
         note(&job, Event::Followed);
         Ok::<_, !>(())
     };
-    Simulation::new().with::<Order>().worker(WORK, work).job("follow", follow)
+    Simulation::new().with::<Order>().job("follow", follow)
 }
 
 pub(crate) fn start(simulation: &Simulation, config: Config) -> Result<Scenario, Failure> {
@@ -168,6 +206,54 @@ pub(crate) fn require_order() -> Result<(), Failure> {
         let is_serial = tries.chunks(2).all(|it| it == [Event::Began, Event::Ended]);
         require(is_serial, &format!("{job} runs beside another try or its answer: {events:?}"))
     })
+}
+
+/// Checks only that no try has overlapped another one, because a restore repeats answers.
+pub(crate) fn require_serial_tries() -> Result<(), Failure> {
+    EVENTS.with_borrow(Clone::clone).into_iter().try_for_each(|(job, mut events)| {
+        events.retain(|it| matches!(it, Event::Began | Event::Ended));
+        let is_serial = events.chunks(2).all(|it| it == [Event::Began, Event::Ended]);
+        require(is_serial, &format!("{job} runs beside another try: {events:?}"))
+    })
+}
+
+pub(crate) type Backup = BTreeMap<Key, StoredEntity>;
+
+pub(crate) fn backup(t: &mut Scenario) -> Result<Backup, Failure> {
+    for _ in 0..6_000 {
+        if let Some(entities) = t.stored_entities() {
+            return Ok(entities);
+        }
+        t.advance(ms(5))?;
+    }
+    Err(failure("a transaction does not end"))
+}
+
+/// Sends the commands of `dynamo restore --replace`.
+pub(crate) fn restore(t: &mut Scenario, backup: &Backup) -> Result<(), Failure> {
+    // The first pass stops the entities, and the second one undoes what they have got meanwhile.
+    for (key, entity) in backup.iter().chain(backup) {
+        let mut entity = StoredEntity { is_paused: true, ..entity.clone() };
+        entity.release_tries();
+        let payload = rdb::dump(&mut KeyData::Entity(entity.into())).unwrap();
+        if is_broken(Rule::LeasesOutlastRestore) {
+            execute(t, key, &[b"DEL", key])?;
+        }
+        execute(t, key, &[b"RESTORE", key, b"0", &payload, b"REPLACE"])?;
+    }
+    let resume = |key| execute(t, key, &pause::command(key).each_ref().map(|it| &it[..]));
+    backup.keys().try_for_each(resume)
+}
+
+fn execute(t: &mut Scenario, key: &Key, args: &[&[u8]]) -> Result<(), Failure> {
+    for node in t.ids().into_iter().cycle().take(50) {
+        match t.ask_key(node, key.clone(), Command::Call(TypedCommand::new(args, 0)))? {
+            Outcome::Reply(Reply::Error(why)) => return Err(failure(&why)),
+            Outcome::Reply(_) => return Ok(()),
+            Outcome::NotApplied | Outcome::Unknown => t.advance(ms(100))?,
+        }
+    }
+    Err(failure(&format!("{key} cannot be written")))
 }
 
 /// The one node that runs a try.
@@ -299,6 +385,60 @@ pub(crate) fn the_holder_dies_after_the_answer(config: Config) -> Result<(), Fai
     t.crash(holder);
     t.advance(ms(12_000))?;
     require_order()
+}
+
+/// The replicas revoke the lease of a paused holder, whose renewal then overtakes their requests.
+pub(crate) fn a_renewal_overtakes_an_expiry(config: Config) -> Result<(), Failure> {
+    let (mut t, holder) = running_job(config, Plan::Take(10_000), ms(5_400))?;
+    let is_revocation = |request: &message::Request| {
+        let Command::Call(call) = &request.command else { return false };
+        let last = call.args().unwrap_or_default().pop().unwrap_or_default();
+        matches!(postcard::from_bytes(&last), Ok(LeaseRequest::Revoke(_)))
+    };
+    let revocations = t.hold(on::<message::Request>().filter(is_revocation));
+    t.pause(holder, ms(1_300));
+    t.advance(ms(1_600))?;
+    t.release(revocations);
+    t.advance(ms(5_000))?;
+    require(count(Event::Began) == 1, "a job runs twice")
+}
+
+/// A worker learns of its lease only after another one has run the job.
+pub(crate) fn the_holder_starts_late(config: Config) -> Result<(), Failure> {
+    let mut t = start(&simulation(), Config { deadline: ms(8_000), ..config })?;
+    let holder = Rc::new(OnceCell::new());
+    let first = holder.clone();
+    let is_first_grant = move |answer: &message::Answer| {
+        let Executed { reply, .. } = &answer.outcome else { return false };
+        matches!(LeaseReply::read(reply.clone().into()), Some(LeaseReply::Granted(_)))
+            && *first.get_or_init(|| answer.op.router) == answer.op.router
+    };
+    ask(&mut t, "a", Do::Start(Plan::FailAndTake(10), 1))?;
+    let grants = t.hold(on::<message::Answer>().filter(is_first_grant));
+    t.run_until(ms(2_000), || holder.get().is_some())?;
+    let cut_at = t.elapsed();
+    t.partition(&[*holder.get().unwrap()]);
+    within(&mut t, ms(3_400), 1, Event::Followed)?;
+    let rest = cut_at + ms(3_500) - t.elapsed();
+    t.advance(rest)?;
+    t.heal();
+    t.release(grants);
+    t.advance(ms(1_000))?;
+    require_order()
+}
+
+/// The job is a claim or has its key at the backup, and so at the restore.
+pub(crate) fn a_restore_meets_a_running_try(config: Config) -> Result<(), Failure> {
+    for (age, delay) in [(100, 0), (100, 4_000), (4_000, 0)] {
+        let (mut t, _) = running_job(config.clone(), Plan::Take(6_000), ms(age))?;
+        let backup = backup(&mut t)?;
+        t.advance(ms(delay))?;
+        restore(&mut t, &backup)?;
+        within(&mut t, ms(7_000), 1, Event::Followed)?;
+        require_serial_tries()?;
+        require(count(Event::Began) == 1, "the result of the running try is lost")?;
+    }
+    Ok(())
 }
 
 pub(crate) fn with_policy(policy: RetryPolicy) -> Simulation {

@@ -2,16 +2,15 @@
 
 use crate::{
     job_scenes::{
-        self, Do, Event, Order, Plan, answers, ask, count, holder, require, require_order,
-        simulation, start, with_policy, within,
+        self, Do, Event, Order, Plan, answers, ask, count, holder, require_order, simulation,
+        start, with_policy, within,
     },
-    seeds,
     support::strategy_tests,
 };
 use futures::future::join_all;
 use simpledynamo::{
     Job, RetryPolicy, Workflow, WorkflowCx, WorkflowError,
-    harness::{Config, Failure, Faults, Rng, Scenario, Simulation, events::on, message, ms, sleep},
+    harness::{Config, Failure, Faults, Simulation, events::on, message, ms, sleep},
 };
 use simpledynamo_actors::settings::Replication;
 use simpledynamo_protocol::message::chain::Forward;
@@ -38,6 +37,9 @@ scenes! {
     a_lease_ends_early_only_once: job_scenes::the_job_takes_its_nodes_with_it, quick, long;
     a_cancelled_job_answers_after_its_try: job_scenes::a_running_job_is_cancelled, quick, long;
     no_try_follows_the_answer: job_scenes::the_holder_dies_after_the_answer, long, long;
+    an_expiry_spares_a_renewed_lease: job_scenes::a_renewal_overtakes_an_expiry, long, long;
+    no_try_begins_on_an_old_lease: job_scenes::the_holder_starts_late, long, long;
+    a_restore_repeats_no_running_try: job_scenes::a_restore_meets_a_running_try, long, long;
     a_cancelled_try_is_told_and_then_dropped: cancelled_tries, quick, long;
     the_first_result_waits_for_the_try_that_has_taken_over: a_paused_holder, quick, long;
     the_last_try_keeps_its_lease_through_a_pause: a_paused_last_try, quick, long;
@@ -167,87 +169,4 @@ fn a_burst(config: Config) -> Result<(), Failure> {
     within(&mut t, ms(2_000), 20, Event::Followed)?;
     assert_eq!(answers(t)?, ["1"; 20]);
     Ok(())
-}
-
-/// The faults of a seed, from the mildest.
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum FaultClass {
-    /// Short stalls, slow disks and wrong clocks repeat no job.
-    Delays,
-    /// With crashes and deploys, no try overlaps another one or the answer.
-    Crashes,
-    /// With pauses and partitions, each job still has one answer.
-    Silences,
-}
-
-fn inject(t: &mut Scenario, class: FaultClass, rng: &mut Rng) -> Result<(), Failure> {
-    let node = *rng.pick(&t.ids()).unwrap();
-    let span = rng.span(&(ms(100)..ms(2_500)));
-    match (class, rng.below(3)) {
-        (FaultClass::Delays, 0) => t.pause(node, ms(400)),
-        (FaultClass::Delays, 1) => t.disk(node).slow(span..span + ms(1)),
-        (FaultClass::Delays, _) => t.skew(node, 15_000),
-        (FaultClass::Crashes, 0) => t.restart(node).keep_disk(),
-        (FaultClass::Crashes, _) | (FaultClass::Silences, 0) => t.crash(node),
-        (FaultClass::Silences, 1) => t.pause(node, span),
-        (FaultClass::Silences, _) => drop(t.partition(&[node])),
-    }
-    t.advance(span.max(ms(500)))?;
-    t.heal();
-    t.disk(node).slow(ms(0)..ms(1));
-    if !t.is_running(node) {
-        t.restart(node).keep_disk();
-    }
-    t.advance(rng.span(&(ms(100)..ms(600))))
-}
-
-fn jobs_under_faults(seed: u64) -> Result<(), Failure> {
-    let class = [FaultClass::Delays, FaultClass::Crashes, FaultClass::Silences][seed as usize % 3];
-    let strategy = if seed.is_multiple_of(2) { "quorum" } else { "chain" };
-    let policy = RetryPolicy::default().grace(ms(2_000));
-    let simulation = with_policy(policy).concurrency("work", 4);
-    let mut t = start(&simulation, Config { seed, ..config(strategy) })?;
-    for (session, node) in t.ids().into_iter().enumerate() {
-        let ring = t.ring(node);
-        let mut rng = Rng::new(seed, session as u64);
-        t.spawn(async move {
-            for number in 0..4 {
-                let order = ring.get::<Order>(format!("{session}-{number}"));
-                let longest = if rng.chance(300) { 5_000 } else { 300 };
-                let plan = if rng.chance(250) { Plan::FailAndTake } else { Plan::Take };
-                let _ = order.ask(Do::Start(plan(rng.below(longest)), 1 + rng.below(2))).await;
-                sleep(ms(rng.below(1_500))).await;
-                if rng.chance(400) {
-                    let _ = order.ask(Do::Cancel).await;
-                }
-            }
-        });
-    }
-    let mut rng = Rng::new(seed, 99);
-    for _ in 0..3 {
-        inject(&mut t, class, &mut rng)?;
-    }
-    t.advance(ms(3_000))?;
-    let orders = t.finish()?.all::<Order>();
-    require(orders.len() >= 10, "too few jobs have started")?;
-    for Order { mut jobs, mut answers } in orders.into_values() {
-        jobs.sort();
-        answers.sort();
-        require(answers.iter().map(|(job, _)| job).eq(&jobs), "a job lacks its one answer")?;
-    }
-    if class == FaultClass::Delays {
-        require(count(Event::Repeated) == 0, "a job runs twice")?;
-    }
-    if class == FaultClass::Silences { Ok(()) } else { require_order() }
-}
-
-/// `FROM` and `COUNT` in the environment select other seeds.
-#[test]
-#[ignore = "long tier"]
-fn each_job_has_one_answer_and_its_tries_overlap_only_beside_a_silent_node() {
-    let number = |name| std::env::var(name).ok().map(|it| it.parse::<u64>().unwrap());
-    let first = number("FROM").unwrap_or(0);
-    let seeds = first..first + number("COUNT").unwrap_or(seeds::by_scale(24, 1_000));
-    let failures = seeds.filter_map(|seed| Some((seed, jobs_under_faults(seed).err()?.text)));
-    assert_eq!(Vec::from_iter(failures.take(3)), []);
 }

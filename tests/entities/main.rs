@@ -36,6 +36,7 @@ mod idempotency;
 mod inspection;
 mod isolation;
 mod job_scenes;
+mod job_seeds;
 mod job_threads;
 mod jobs;
 mod large_ring;

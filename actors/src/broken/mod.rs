@@ -288,11 +288,17 @@ rules! {
     AnswerAwaitsTries,
     /// A job stores its result before it answers. Disabled: it only answers.
     ResultStoredFirst,
+    /// An expiry has no effect after a further renewal. Disabled: it also ends the renewed lease.
+    ExpiryConditional,
+    /// A try with an old lease begins only after a renewal. Disabled: at once.
+    LateStartRenews,
+    /// A restore keeps the leases of running tries. Disabled: it deletes each key first.
+    LeasesOutlastRestore,
 }
 
 impl Rule {
     /// The rules whose controls need a job worker, and so are in the package `simpledynamo`.
-    pub const OF_JOBS: [Rule; 7] = [
+    pub const OF_JOBS: [Rule; 10] = [
         Rule::HoldersReminded,
         Rule::LeaseNamesTry,
         Rule::LeaseEndsWithHolder,
@@ -300,6 +306,9 @@ impl Rule {
         Rule::EarlyReleaseOnce,
         Rule::AnswerAwaitsTries,
         Rule::ResultStoredFirst,
+        Rule::ExpiryConditional,
+        Rule::LateStartRenews,
+        Rule::LeasesOutlastRestore,
     ];
 
     /// Returns the replication strategies that depend on the rule.
@@ -397,6 +406,9 @@ impl Rule {
             | Rule::EarlyReleaseOnce
             | Rule::AnswerAwaitsTries
             | Rule::ResultStoredFirst
+            | Rule::ExpiryConditional
+            | Rule::LateStartRenews
+            | Rule::LeasesOutlastRestore
             | Rule::LivesCompared => &[Replication::Quorum, Replication::Chain],
             Rule::TailConfirms
             | Rule::RegisterDecides

@@ -101,6 +101,25 @@ impl World {
         letters.collect()
     }
 
+    /// Returns the newest record of each entity and job, without paged tables. These are one
+    /// moment of the cluster, so the result is `None` while a transaction writes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stored_entities(&self) -> Option<BTreeMap<Key, StoredEntity>> {
+        let mut rows = Vec::from_iter(self.remaining().flat_map(|node| node.disk.rows()));
+        rows.sort_by_key(|(_, record)| record.stamp);
+        let mut entities = BTreeMap::new();
+        for (key, record) in BTreeMap::from_iter(rows) {
+            let datum = match &record.datum {
+                datum if is_being_written(datum) => return None,
+                Datum::Locked(locked) => &locked.datum,
+                datum => datum,
+            };
+            entities.extend(StoredEntity::without_tables(datum).map(|entity| (key, entity)));
+        }
+        Some(entities)
+    }
+
     /// `None` if the nodes know no entity type.
     pub(super) fn entity_trace(&self, types: EntityTypes) -> Option<EntityTrace> {
         types.iter().next()?;
@@ -173,9 +192,7 @@ impl World {
         let wall = self.latest_wall();
         let rows = self.remaining().flat_map(|node| node.disk.rows());
         let idle = rows.filter_map(|(key, record)| {
-            if let Datum::Locked(locked) = &record.datum
-                && locked.intents.iter().any(|intent| !intent.finished && intent.write.is_some())
-            {
+            if is_being_written(&record.datum) {
                 return Some(0);
             }
             if self.has_backlog(&record.datum) || has_running_try(&key, &record.datum) {
@@ -185,6 +202,12 @@ impl World {
         });
         idle.min()
     }
+}
+
+/// Whether a transaction has yet to apply its write to the key.
+pub(super) fn is_being_written(stored: &Datum) -> bool {
+    matches!(stored, Datum::Locked(locked)
+        if locked.intents.iter().any(|intent| !intent.finished && intent.write.is_some()))
 }
 
 /// Whether an entity has a claim, or a job awaits the end of a try.

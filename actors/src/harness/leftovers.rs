@@ -5,17 +5,14 @@
 
 use super::{
     Failure, Sim, World,
-    entities::{POLL_INTERVAL, SKIP_MIN},
+    entities::{POLL_INTERVAL, SKIP_MIN, is_being_written},
     ms,
 };
 use simpledynamo_data::{
     entity::{jobs, subscriptions},
     types::{StoredEntity, entity::StoredJob},
 };
-use simpledynamo_protocol::{
-    record::{Datum, Key},
-    time::WallMillis,
-};
+use simpledynamo_protocol::{record::Key, time::WallMillis};
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -104,9 +101,7 @@ impl World {
                 all.insert(id, Leftover { due: 0, description });
             }
             // The work may be on its way from one key to another.
-            if let Datum::Locked(locked) = datum
-                && locked.intents.iter().any(|intent| !intent.finished && intent.write.is_some())
-            {
+            if is_being_written(datum) {
                 let description = format!("a transaction writes {key}");
                 all.insert(LeftoverId::Transaction(key), Leftover { due: 0, description });
             }

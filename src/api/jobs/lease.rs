@@ -123,6 +123,7 @@ impl HeldLease {
     /// Whether the try may begin. An old lease may have expired, and another try may have answered.
     pub(super) async fn is_valid(&self) -> bool {
         self.renewed.get().elapsed() < RENEWAL_INTERVAL
+            || is_broken(Rule::LateStartRenews)
             || self.renew().await == Some(LeaseReply::Accepted)
     }
 

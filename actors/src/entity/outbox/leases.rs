@@ -10,7 +10,7 @@ use crate::{
     execution::Executor,
 };
 use futures::future::join;
-use simpledynamo_data::entity::leases::{LeaseReply, ObservedLease};
+use simpledynamo_data::entity::leases::{LeaseExpiry, LeaseReply, LeaseRequest, ObservedLease};
 use simpledynamo_protocol::{record::Key, ring::NodeId};
 use std::{cell::RefCell, rc::Rc, time::Duration};
 use tokio::{
@@ -55,6 +55,12 @@ impl Outbox {
         let Expiry { key, job, request, .. } = &expiry;
         let executor = Executor::new(&self.transactions, self.context(Turn::default())).admitted();
         let outcome = executor.execute_on_key(key, request.command(key, job)).await;
+        if is_broken(Rule::ExpiryConditional)
+            && let LeaseRequest::Revoke(seen) = *request
+        {
+            let renewed = LeaseRequest::Revoke(LeaseExpiry { renewals: seen.renewals + 1, ..seen });
+            let _ = executor.execute_on_key(key, renewed.command(key, job)).await;
+        }
         table.borrow_mut().end_expiry(&expiry, outcome.ok().and_then(LeaseReply::read).is_some());
     }
 
