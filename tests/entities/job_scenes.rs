@@ -17,14 +17,13 @@ use simpledynamo_data::{
         leases::{LeaseReply, LeaseRequest},
         pause,
     },
+    frame::Frame,
     operation::TypedCommand,
     rdb,
     types::{KeyData, StoredEntity},
 };
 use simpledynamo_protocol::{
-    checker::history::Outcome,
-    command::Reply,
-    message::{Outcome::Done as Executed, chain::Acked},
+    message::{Outcome, chain::Acked},
     ring::NodeId,
 };
 use std::{
@@ -247,10 +246,12 @@ pub(crate) fn restore(t: &mut Scenario, backup: &Backup) -> Result<(), Failure> 
 
 fn execute(t: &mut Scenario, key: &Key, args: &[&[u8]]) -> Result<(), Failure> {
     for node in t.ids().into_iter().cycle().take(50) {
-        match t.ask_key(node, key.clone(), Command::Call(TypedCommand::new(args, 0)))? {
-            Outcome::Reply(Reply::Error(why)) => return Err(failure(&why)),
-            Outcome::Reply(_) => return Ok(()),
-            Outcome::NotApplied | Outcome::Unknown => t.advance(ms(100))?,
+        let Some(executor) = t.executor(node) else { continue };
+        let (at, command) = (key.clone(), Command::Call(TypedCommand::new(args, 0)));
+        match t.inside(node, async move |_| Some(executor.execute_on_key(&at, command).await))? {
+            Ok(Frame::Ok | Frame::Int(_)) => return Ok(()),
+            Ok(other) => return Err(failure(&format!("{key}: {other:?}"))),
+            Err(_) => t.advance(ms(100))?,
         }
     }
     Err(failure(&format!("{key} cannot be written")))
@@ -409,7 +410,7 @@ pub(crate) fn the_holder_starts_late(config: Config) -> Result<(), Failure> {
     let holder = Rc::new(OnceCell::new());
     let first = holder.clone();
     let is_first_grant = move |answer: &message::Answer| {
-        let Executed { reply, .. } = &answer.outcome else { return false };
+        let Outcome::Done { reply, .. } = &answer.outcome else { return false };
         matches!(LeaseReply::read(reply.clone().into()), Some(LeaseReply::Granted(_)))
             && *first.get_or_init(|| answer.op.router) == answer.op.router
     };
@@ -434,6 +435,8 @@ pub(crate) fn a_restore_meets_a_running_try(config: Config) -> Result<(), Failur
         let backup = backup(&mut t)?;
         t.advance(ms(delay))?;
         restore(&mut t, &backup)?;
+        let has_key = self::backup(&mut t)?.keys().any(|key| key.starts_with(b"@job/@work/"));
+        require(has_key || is_broken(Rule::LeasesOutlastRestore), "the job has no key")?;
         within(&mut t, ms(7_000), 1, Event::Followed)?;
         require_serial_tries()?;
         require(count(Event::Began) == 1, "the result of the running try is lost")?;
