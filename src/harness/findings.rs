@@ -9,7 +9,7 @@ use simpledynamo_actors::flow::{Span, SpanOutcome};
 use simpledynamo_data::entity::topics::is_topic;
 use simpledynamo_data::entity::{
     BodyForm, DeadLetter, DeliveryKind, EntityTypes, FailureKind, HandlerInput, HandlerRefusal,
-    Handling, HandlingError, Refusal, RefusalCause, SpanId, Waiter, jobs, names,
+    Handling, HandlingError, Refusal, RefusalCause, Room, SpanId, Waiter, jobs, names,
 };
 use simpledynamo_protocol::{
     checker::{
@@ -271,6 +271,9 @@ fn decoding_error(types: EntityTypes, key: &Key, state: &VersionedState) -> Opti
         tries_left: None,
         span: SpanId::NONE,
         rows: None,
+        room: Room::default(),
+        failure: None,
+        is_dry_run_incomplete: false,
     };
     let why = match (message.handle)(&handling).err()? {
         HandlingError::Refused(it) if it.unreadable() == Some(HandlerInput::State) => {

@@ -9,7 +9,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_data::common::splitmix;
 use simpledynamo_data::entity::{
     self, DeliveryKind, EndChange, Handled, HandlerInput, Handling, Interner, NewSubscription,
-    OutgoingMessage, RefusalCause, SpanId, Timer, jobs, topics,
+    OutgoingMessage, RefusalCause, Room, SpanId, Timer, jobs, topics,
 };
 use simpledynamo_protocol::time::WallMillis;
 use std::{
@@ -38,6 +38,9 @@ pub struct Cx<E: ?Sized> {
     seed: u64,
     /// The first reason to refuse the message.
     refusal: Option<(String, RefusalCause)>,
+    room: Room,
+    failure: Option<String>,
+    is_dry_run_incomplete: bool,
     of: PhantomData<fn(&E)>,
 }
 
@@ -50,7 +53,9 @@ fn millis(span: Duration) -> u64 {
 
 impl<E: Entity> Cx<E> {
     pub(super) fn new(
-        &Handling { name, now, span, state, .. }: &Handling<'_>,
+        &Handling { name, now, span, state, room, failure, is_dry_run_incomplete, .. }: &Handling<
+            '_,
+        >,
         tables: &TableRun,
     ) -> Cx<E> {
         // A span is random, and the same in all runs of a message. Only raw commands have none.
@@ -67,6 +72,9 @@ impl<E: Entity> Cx<E> {
             rng: AtomicU64::new(seed ^ xxh3_64(name.as_bytes())),
             seed,
             refusal: None,
+            room,
+            failure: failure.map(str::to_owned),
+            is_dry_run_incomplete,
             of: PhantomData,
         }
     }
@@ -323,6 +331,32 @@ impl<E: Entity> Cx<E> {
     /// `why`. In an atomic call, no message takes effect.
     pub fn refuse(&mut self, why: impl Display) {
         self.refusal.get_or_insert_with(|| (why.to_string(), RefusalCause::Deliberate));
+    }
+
+    /// Refuses the message because this entity is full. A stored message waits without counting a
+    /// try, and a client gets `Busy`.
+    #[allow(dead_code, reason = "for the workflow engine")]
+    pub(super) fn postpone(&mut self, why: String) {
+        self.refusal.get_or_insert((why, RefusalCause::Full));
+    }
+
+    /// The space in the stored record. All zeros unless the message type has a fallback.
+    #[allow(dead_code, reason = "for the workflow engine")]
+    pub(super) fn room(&self) -> Room {
+        self.room
+    }
+
+    /// In a fallback call, the reason why the first call has failed.
+    #[allow(dead_code, reason = "for the workflow engine")]
+    pub(super) fn failure(&self) -> Option<&str> {
+        self.failure.as_deref()
+    }
+
+    /// Whether the handler must read its rows instead of using a cache, and so stop where its dry
+    /// run has stopped.
+    #[allow(dead_code, reason = "for the workflow engine")]
+    pub(super) fn is_dry_run_incomplete(&self) -> bool {
+        self.is_dry_run_incomplete
     }
 
     /// Leaves the message to a node with a newer program.

@@ -68,7 +68,12 @@ impl World {
             let at = micros(origin.elapsed());
             let Some(run) = HandlerRun::new(types, type_name, handling, result, at) else { return };
             event_log.borrow_mut().note_handler(type_name, handling.name, &run);
-            runs.borrow_mut().push(run);
+            let mut runs = runs.borrow_mut();
+            if run.failure.is_some() {
+                // The first call has no effect. An atomic call needs one run for each message.
+                runs.pop_if(|first| first.span == run.span && first.key == run.key);
+            }
+            runs.push(run);
         })
     }
 

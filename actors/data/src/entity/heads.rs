@@ -3,7 +3,7 @@
 //! Several nodes try a declined message, one after the other. Their commands name the heads by their
 //! spans, so that none takes another message for the one that the others have declined.
 
-use super::{ScheduledEnd, SpanId, is_global, is_sink, names};
+use super::{ScheduledEnd, SpanId, handler_name, is_global, is_sink, names};
 use crate::{
     types::{StoredEntity, entity::DueTimer},
     value::{Datum, WallMillis},
@@ -31,7 +31,7 @@ pub fn of_outbox(stored: &Datum, now: WallMillis, count_max: usize) -> Vec<Head>
     let entity = StoredEntity::without_tables(stored).unwrap_or_default();
     let heads = entity.due_heads(now).take(count_max).map(|(_, it)| {
         let has_handler = !is_global(&it.to) && !is_sink(&it.to);
-        let message_type = has_handler.then(|| message_type(&it.to, &it.message));
+        let message_type = has_handler.then(|| message_type(&it.to, handler_name(&it.message)));
         Head { span: it.delivery.span, message_type }
     });
     heads.collect()

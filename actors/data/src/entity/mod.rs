@@ -39,7 +39,7 @@ pub use crate::types::{
     registry::{
         BodyForm, EndChange, EntitySummary, EntityType, EntityTypes, Handled, Handler,
         HandlerInput, HandlerRefusal, Handling, HandlingError, MessageType, NewSubscription,
-        RefusalCause, Waiter, names,
+        RefusalCause, Room, Waiter, names,
     },
     span_id::SpanId,
 };
@@ -71,6 +71,22 @@ pub const LOG: &str = "@log";
 /// Separates the two parts of an ask's [`answer`](OutgoingMessage::answer): the name of a message,
 /// and an optional *tag*. The answer then has that tag in place of the question.
 pub const TAG_SEPARATOR: u8 = 0;
+
+/// Precedes the message's name in a stored look. Release 0.7.0 would drop the reply of a read-only
+/// handler, and declines this name instead.
+const LOOK_PREFIX: &[u8] = b"@look/";
+
+/// The name under which an outbox stores an ask whose handler must be read-only.
+#[must_use]
+pub fn look_name(message: &str) -> Bytes {
+    [LOOK_PREFIX, message.as_bytes()].concat().into()
+}
+
+/// The name of the message type for a stored name, which may be a [`look_name`].
+#[must_use]
+pub fn handler_name(stored: &[u8]) -> &[u8] {
+    stored.strip_prefix(LOOK_PREFIX).unwrap_or(stored)
+}
 
 /// The pauses between the tries of a message, in milliseconds. The next failure is the last.
 pub(crate) const BACKOFF: [u64; 3] = [200, 800, 3_200];

@@ -71,7 +71,7 @@ impl ObservedMessage {
         ObservedMessage {
             from,
             to: outgoing.to.clone(),
-            name: outgoing.message.clone(),
+            name: outgoing.message.slice_ref(super::handler_name(&outgoing.message)),
             body: outgoing.body.clone(),
             form: BodyForm::Binary,
             span,

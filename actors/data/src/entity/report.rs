@@ -12,6 +12,9 @@ pub enum DeliveryOutcome {
     /// The message stays stored for another try.
     Failed,
     Dead,
+    /// The receiver is full. The message stays stored, and the try does not count. Release 0.7.0
+    /// skips such a report.
+    Postponed,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,11 +33,12 @@ impl DeliveryReport {
     /// Decodes one element of the reply to [`wake`](super::wake) or [`deliver`](super::deliver).
     #[must_use]
     pub fn read(frame: Frame) -> Option<DeliveryReport> {
-        use DeliveryOutcome::{Dead, Failed, Handled, Refused};
+        use DeliveryOutcome::{Dead, Failed, Handled, Postponed, Refused};
         let [Frame::Int(index), Frame::Bulk(letter)] = &frame.into_parts()?[..] else {
             return None;
         };
-        let outcome = *[Handled, Refused, Failed, Dead].get(usize::try_from(*index).ok()?)?;
+        let outcome =
+            *[Handled, Refused, Failed, Dead, Postponed].get(usize::try_from(*index).ok()?)?;
         Some(DeliveryReport { outcome, letter: DeadLetter::read(Bytes::copy_from_slice(letter))? })
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{
     MessageStats, StoredEntity,
-    entity::{ClaimerSlot, JobClaimer, OutgoingMessage, Timer},
+    entity::{ClaimerSlot, JobClaimer, OutgoingMessage, PENDING_MAX, Timer},
     span_id::SpanId,
     tables::{LoadedRows, RowQuery, TableChanges},
 };
@@ -11,6 +11,7 @@ use crate::{
     value::{Datum, WallMillis},
 };
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt, hash, ptr,
@@ -30,6 +31,9 @@ pub struct MessageType {
     pub name: &'static str,
     /// The handler.
     pub handle: Handler,
+    /// Whether the handler is called again, with a [`Handling::failure`], before a hang, a crash or
+    /// a limit makes the message fail for good. Only such a handler gets its [`Handling::room`].
+    pub has_fallback: bool,
     /// This node's statistics for the message type.
     pub figures: Arc<MessageStats>,
     /// Renders a body as JSON. `None` if the type cannot be serialized, or the body is invalid.
@@ -43,7 +47,14 @@ impl MessageType {
     #[must_use]
     pub fn new(name: &'static str, handle: Handler) -> MessageType {
         let none = |_: &[u8], _| None;
-        MessageType { name, handle, figures: Arc::default(), show_body: none, show_reply: none }
+        MessageType {
+            name,
+            handle,
+            has_fallback: false,
+            figures: Arc::default(),
+            show_body: none,
+            show_reply: none,
+        }
     }
 }
 
@@ -87,6 +98,39 @@ pub struct Handling<'a> {
     pub span: SpanId,
     /// The rows that earlier runs have asked for. `None` if the entity has no rows.
     pub rows: Option<&'a Arc<LoadedRows>>,
+    /// All zeros unless the message type [has a fallback](MessageType::has_fallback).
+    pub room: Room,
+    /// In a [fallback](MessageType::has_fallback) call, the reason why the first call has failed.
+    pub failure: Option<&'a str>,
+    /// Whether the dry run has stopped at a row that was not loaded. This run must stop there too,
+    /// so it may use no cache in place of rows.
+    pub is_dry_run_incomplete: bool,
+}
+
+/// The space in an entity's stored record. A message from the entity's own outbox, timers or open
+/// jobs has already left the record. Rows take no space there.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Room {
+    /// The bytes by which the record may grow.
+    pub bytes: usize,
+    /// The size limit of the record.
+    pub bytes_max: usize,
+    /// The outgoing messages, timers, subscriptions and open jobs that may be added.
+    pub entries: usize,
+    /// The number of undelivered outgoing messages.
+    pub outbox: usize,
+}
+
+impl Room {
+    /// The most bytes that an entry takes besides its keys, names and body.
+    pub const ENTRY_BYTES: usize = 64;
+
+    /// The room in a new entity.
+    #[must_use]
+    pub fn of_empty(bytes_max: usize) -> Room {
+        let bytes = bytes_max.saturating_sub(StoredEntity::absent().size());
+        Room { bytes, bytes_max, entries: PENDING_MAX, outbox: 0 }
+    }
 }
 
 /// The encoding of a message body and its reply.
@@ -160,10 +204,13 @@ pub enum HandlingError {
 }
 
 impl MessageStats {
-    /// Counts a run of a handler. An incomplete run adds only its time.
+    /// Counts a run of a handler. An incomplete or postponing run adds only its time.
     pub fn note_run(&self, result: &Result<Handled, HandlingError>, took: Duration) {
         match result {
-            Err(HandlingError::NeedsRows(_)) => self.add_time(took),
+            Err(
+                HandlingError::NeedsRows(_)
+                | HandlingError::Refused(HandlerRefusal { cause: RefusalCause::Full, .. }),
+            ) => self.add_time(took),
             result => self.ended(result.is_ok(), took),
         }
     }
@@ -187,6 +234,9 @@ pub enum RefusalCause {
     Panic,
     /// Further tries are futile or dangerous.
     Permanent,
+    /// The entity has no space until it has done other work. The message waits, and this try does
+    /// not count.
+    Full,
     /// A value has a field, a variant, an `Option` or an integer range that this program lacks. A
     /// newer one may have it. `/status` shows `lacked`, which must therefore quote no user's data.
     UnknownName { input: HandlerInput, lacked: String },
@@ -211,6 +261,10 @@ impl HandlerRefusal {
         why: impl fmt::Display,
         cause: RefusalCause,
     ) -> HandlerRefusal {
+        if cause == RefusalCause::Full {
+            let reason = format_args!("the entity {type_name}/{name} is full: {why}");
+            return HandlerRefusal { error: Refusal::local(FailureKind::Busy, reason), cause };
+        }
         let is_deliberate = cause == RefusalCause::Deliberate;
         let kind = if is_deliberate { FailureKind::Refused } else { FailureKind::HandlerFailed };
         HandlerRefusal { error: Refusal::at(format_args!("{type_name}/{name}"), kind, why), cause }
@@ -224,10 +278,10 @@ impl HandlerRefusal {
     /// The value that the program cannot decode, if that is the cause.
     #[must_use]
     pub fn unreadable(&self) -> Option<HandlerInput> {
-        use RefusalCause::{Deliberate, Failure, Panic, Permanent, Undecodable, UnknownName};
+        use RefusalCause::{Deliberate, Failure, Full, Panic, Permanent, Undecodable, UnknownName};
         match self.cause {
             UnknownName { input, .. } | Undecodable(input) => Some(input),
-            Deliberate | Failure | Panic | Permanent => None,
+            Deliberate | Failure | Full | Panic | Permanent => None,
         }
     }
 

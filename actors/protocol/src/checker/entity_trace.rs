@@ -8,7 +8,7 @@ use bytes::Bytes;
 use simpledynamo_data::{
     entity::{
         self, BodyForm, DeliveryKind, EntityType, EntityTypes, Handled, HandlerRefusal, Handling,
-        HandlingError, MessageType, SpanId, Waiter, jobs,
+        HandlingError, MessageType, Room, SpanId, Waiter, jobs,
     },
     types::tables::{LoadedRows, MemoryTables, TableChanges},
     value::WallMillis,
@@ -77,6 +77,9 @@ pub struct HandlerRun {
     pub after: EntityState,
     /// The rows that the handler got. `None` if the entity had none.
     pub loaded: Option<Arc<LoadedRows>>,
+    pub room: Room,
+    /// The reason that a fallback call has got.
+    pub failure: Option<String>,
     pub changes: TableChanges,
     /// The time at which the handler has told the entity to end.
     pub ends_at: Option<WallMillis>,
@@ -140,7 +143,7 @@ impl HandlerRun {
             },
             kind: if jobs::is_job(&message.to) { DeliveryKind::Job } else { message.kind },
             to: Key::from(&message.to[..]),
-            message: message.message.clone(),
+            message: message.message.slice_ref(entity::handler_name(&message.message)),
             body: message.body.clone(),
         });
         Some(HandlerRun {
@@ -155,6 +158,8 @@ impl HandlerRun {
             before,
             after: after.filter(|_| !handled.ends),
             loaded: handling.rows.cloned(),
+            room: handling.room,
+            failure: handling.failure.map(str::to_owned),
             changes: handled.rows.clone(),
             ends_at: handled.end_change.time(),
             refusal: reply.as_ref().err().copied().cloned(),
@@ -178,6 +183,9 @@ impl HandlerRun {
             tries_left: None,
             span: self.span,
             rows: self.loaded.as_ref(),
+            room: self.room,
+            failure: self.failure.as_deref(),
+            is_dry_run_incomplete: false,
         };
         HandlerRun::new(self.types, entity.name, &handling, &(message.handle)(&handling), self.at)
     }

@@ -53,11 +53,12 @@ impl Outbox {
             let line = format!("entity {}: {reason}", text(&from));
             return log::info!("{}", line.replace(char::is_control, " "));
         }
-        let (from, to, message) = (text(&from), text(&to), text(&message));
+        let (from, to, message) = (text(&from), text(&to), text(entity::handler_name(&message)));
         let outcome = match report.outcome {
             DeliveryOutcome::Handled => SpanOutcome::Handled,
             DeliveryOutcome::Refused => SpanOutcome::Refused,
             DeliveryOutcome::Failed => SpanOutcome::Failed,
+            DeliveryOutcome::Postponed => return,
             DeliveryOutcome::Dead => {
                 self.log_limiter.warn(|| {
                     let (from, kind, reason) =

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use simpledynamo_data::entity::{
-    BodyForm, Handled, Handler, Handling, HandlingError, MessageType, SpanId, Waiter,
+    BodyForm, Handled, Handler, Handling, HandlingError, MessageType, Room, SpanId, Waiter,
 };
 use simpledynamo_data::types::tables::LoadedRows;
 use simpledynamo_protocol::record::Value;
@@ -18,6 +18,9 @@ pub(super) struct HandlerInput {
     is_json: bool,
     span: u64,
     rows: Option<Arc<LoadedRows>>,
+    room: Room,
+    failure: Option<String>,
+    is_dry_run_incomplete: bool,
 }
 
 impl HandlerInput {
@@ -27,6 +30,9 @@ impl HandlerInput {
             now: handling.now,
             span: handling.span.0,
             rows: handling.rows.cloned(),
+            room: handling.room,
+            failure: handling.failure.map(str::to_owned),
+            is_dry_run_incomplete: handling.is_dry_run_incomplete,
             state: handling.state.map(|(version, state)| (version, state[..].into())),
             body: handling.body.into(),
             is_json: handling.form == BodyForm::Json,
@@ -34,7 +40,18 @@ impl HandlerInput {
     }
 
     pub(super) fn execute(self, handler: Handler) -> Result<Handled, HandlingError> {
-        let HandlerInput { name, now, state, body, is_json, span, rows } = self;
+        let HandlerInput {
+            name,
+            now,
+            state,
+            body,
+            is_json,
+            span,
+            rows,
+            room,
+            failure,
+            is_dry_run_incomplete,
+        } = self;
         let state = state.map(|(version, state)| (version, Bytes::from_owner(state)));
         handler(&Handling {
             name: &name,
@@ -48,6 +65,9 @@ impl HandlerInput {
             tries_left: None,
             span: SpanId(span),
             rows: rows.as_ref(),
+            room,
+            failure: failure.as_deref(),
+            is_dry_run_incomplete,
         })
     }
 }

@@ -38,7 +38,7 @@ use own_time::Limit;
 use sandbox::DryRun;
 use simpledynamo_data::entity::EntityTypes;
 use simpledynamo_data::entity::{
-    Handled, Handler, HandlerRefusal, Handling, HandlingError, RefusalCause, Waiter,
+    Handled, Handler, HandlerRefusal, Handling, HandlingError, MessageType, RefusalCause, Waiter,
 };
 use std::{
     cell::Cell,
@@ -73,6 +73,10 @@ const BUDGET_DIVISOR: u32 = 100;
 const BUDGET_WINDOW: Duration = Duration::from_secs(2);
 
 static LOG: LazyLock<LogLimiter> = LazyLock::new(|| LogLimiter::of(8));
+/// Stands for the type of all [fallback](MessageType::has_fallback) calls. They thus have their own
+/// records, abandoned threads and culprit, and nothing that a first call has left refuses them.
+static FALLBACK: LazyLock<MessageType> =
+    LazyLock::new(|| MessageType::new("@fallback", |_| Ok(Handled::default())));
 
 thread_local! {
     /// The time from which this thread can afford another optional dry run.
@@ -110,6 +114,9 @@ pub(super) fn supervise(
         }
         std::thread::park();
     }
+    if handling.failure.is_some() {
+        return supervise_fallback(type_name, handling, handler);
+    }
     let record = handling.message.figures.variants.of(variant_of(handling.body, handling.form));
     let message = Supervised { type_name, handling, handler, record };
     if handling.waiter == Waiter::Caller {
@@ -124,6 +131,21 @@ pub(super) fn supervise(
     turn_budget::spend(took);
     handling.message.figures.note_inline_time(took.min(INLINE_MAX));
     end
+}
+
+/// A fallback call runs in the background, where it has the whole time limit.
+fn supervise_fallback(
+    type_name: &'static str,
+    handling: &Handling<'_>,
+    handler: Handler,
+) -> Result<Handled, HandlingError> {
+    if handling.waiter != Waiter::Caller {
+        return Err(HandlingError::Slow);
+    }
+    // Without `tries_left`, the time-out of this try does not apply.
+    let handling = &Handling { message: &FALLBACK, tries_left: None, ..*handling };
+    let record = FALLBACK.figures.variants.of(0);
+    Supervised { type_name, handling, handler, record }.in_background()
 }
 
 impl Supervised<'_> {
@@ -186,8 +208,9 @@ impl Supervised<'_> {
         let dry_run = sandbox::dry_run(self.handling, self.handler, Limit::Elapsed(INLINE_MAX));
         charge();
         match dry_run {
-            DryRun::Returned => {
-                let end = self.run_here(Instant::now());
+            DryRun::Returned { is_incomplete } => {
+                let handling = &Handling { is_dry_run_incomplete: is_incomplete, ..*self.handling };
+                let end = Supervised { handling, ..*self }.run_here(Instant::now());
                 let is_unchanged =
                     VariantRecord::load(self.record, now) == VariantRecord::Fast(clean_runs);
                 // An incomplete run says nothing about the code after its read.
@@ -231,8 +254,10 @@ impl Supervised<'_> {
     /// a crash restarts the process.
     fn on_thread(&self, limit: Limit) -> ThreadOutcome {
         let Handling { name, message, .. } = self.handling;
+        // A crash in a fallback call also stops the first call, or the two would crash in turn.
         let is_this = |it: &&Culprit| {
-            it.message == message.name && it.key.split_once('/') == Some((self.type_name, name))
+            (it.message == message.name || (message.has_fallback && it.message == FALLBACK.name))
+                && it.key.split_once('/') == Some((self.type_name, name))
         };
         if let Some(culprit) = last_culprit().filter(is_this) {
             return ThreadOutcome::Ended(Err(
@@ -286,8 +311,9 @@ impl Supervised<'_> {
             }
         };
         let outcome = match dry_run {
-            DryRun::Returned => {
-                run_on_thread(self.type_name, self.handling, self.handler, limit, || ())
+            DryRun::Returned { is_incomplete } => {
+                let handling = &Handling { is_dry_run_incomplete: is_incomplete, ..*self.handling };
+                run_on_thread(self.type_name, handling, self.handler, limit, || ())
             }
             DryRun::Unavailable => self.on_thread(limit),
             DryRun::Crashed(why) => return Err(self.fault(&why, RefusalCause::Permanent)),

@@ -2,8 +2,8 @@
 //!
 //! A sandbox has the program's code and a snapshot of its memory, but none of its open files. It
 //! serves one dry run after another over a socket, which is also its standard error. A request is
-//! the handler's address and its input. The response is the byte [`DONE`], or the end of the stream
-//! after the last words of a crash.
+//! the handler's address and its input. The response is the byte [`DONE`] or [`INCOMPLETE`], or the
+//! end of the stream after the last words of a crash.
 //!
 //! A fork has none of the parent's other threads, but copies the locks that they hold. A handler that
 //! waits in a sandbox may therefore work in the node.
@@ -33,7 +33,7 @@ use nix::{
     unistd::{ForkResult, Pid, alarm, fork},
 };
 use parking_lot::Mutex;
-use simpledynamo_data::entity::{Handler, Handling};
+use simpledynamo_data::entity::{Handler, Handling, HandlingError};
 use std::{
     fs,
     io::{self, ErrorKind, Read, Write},
@@ -44,6 +44,8 @@ use std::{
 
 /// Ends a response. It never occurs in UTF-8.
 const DONE: u8 = 0xff;
+/// The same for a handler that needs further rows.
+const INCOMPLETE: u8 = 0xfe;
 /// A sandbox may add half of the cgroup's free memory to its snapshot, within these bounds.
 const MEMORY_BYTES: (u64, u64) = (32 << 20, 1 << 30);
 /// Unless dry runs are sampled, an unused sandbox ends after this time.
@@ -61,7 +63,10 @@ const OUT_OF_MEMORY: &str = "memory allocation of";
 
 pub(super) enum DryRun {
     /// The handler has returned or panicked.
-    Returned,
+    Returned {
+        /// Whether it has stopped at a row that was not loaded.
+        is_incomplete: bool,
+    },
     /// The text continues a sentence whose subject is the message.
     Crashed(String),
     TimedOut {
@@ -100,7 +105,7 @@ pub(super) fn dry_run(handling: &Handling<'_>, handler: Handler, limit: Limit) -
     let run = |mut sandbox: Sandbox| {
         let outcome = sandbox.run(request.as_deref().unwrap_or_default(), limit);
         let mut pool = POOL.lock();
-        if matches!(outcome, DryRun::Returned) {
+        if matches!(outcome, DryRun::Returned { .. }) {
             pool.idle.push(Sandbox { used: Instant::now(), ..sandbox });
         } else {
             pool.unreaped.push(sandbox.pid);
@@ -170,7 +175,7 @@ impl Sandbox {
         let (now, snapshot_bytes) = (Instant::now(), status_bytes(pid, "RssAnon:").unwrap_or(0));
         let mut sandbox =
             Sandbox { pid, socket, forked: now, used: now, snapshot_bytes, memory_bytes };
-        if matches!(sandbox.response(limit), DryRun::Returned) {
+        if matches!(sandbox.response(limit), DryRun::Returned { .. }) {
             return Ok(sandbox);
         }
         POOL.lock().unreaped.push(pid);
@@ -198,8 +203,8 @@ impl Sandbox {
                     if matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::WouldBlock) => {}
                 Err(_) => return DryRun::Unavailable,
             }
-            if output.last() == Some(&DONE) {
-                return DryRun::Returned;
+            if let Some(end @ (DONE | INCOMPLETE)) = output.last().copied() {
+                return DryRun::Returned { is_incomplete: end == INCOMPLETE };
             }
             // A backtrace may follow this message.
             if String::from_utf8_lossy(&output).contains(OUT_OF_MEMORY) {
@@ -261,8 +266,8 @@ fn exit() -> ! {
 
 fn serve_requests(mut socket: UnixStream) -> io::Result<()> {
     alarm::cancel();
+    socket.write_all(&[DONE])?;
     loop {
-        socket.write_all(&[DONE])?;
         let mut length = 0_usize.to_ne_bytes();
         socket.read_exact(&mut length)?;
         let mut request = vec![0; usize::from_ne_bytes(length)];
@@ -272,7 +277,8 @@ fn serve_requests(mut socket: UnixStream) -> io::Result<()> {
         // SAFETY: only the parent has the socket. It sent the address of a `Handler`, and this
         // process has the same code at the same addresses.
         let handler = unsafe { std::mem::transmute::<usize, Handler>(address) };
-        drop(input.execute(handler));
+        let is_incomplete = matches!(input.execute(handler), Err(HandlingError::NeedsRows(_)));
+        socket.write_all(&[if is_incomplete { INCOMPLETE } else { DONE }])?;
     }
 }
 

@@ -1,7 +1,7 @@
 //! Tests of the rules that choose where a handler runs. The policy is that of an embedded node.
 
 use super::*;
-use simpledynamo_data::entity::{BodyForm, MessageType, SpanId};
+use simpledynamo_data::entity::{BodyForm, MessageType, Room, SpanId};
 use std::{sync::atomic::AtomicUsize, thread};
 
 fn trusted(handler: Handler) -> MessageType {
@@ -23,6 +23,9 @@ fn run(message: &MessageType, waiter: Waiter, is_suspect: bool) -> HandlingError
         tries_left: None,
         span: SpanId::NONE,
         rows: None,
+        room: Room::default(),
+        failure: None,
+        is_dry_run_incomplete: false,
     };
     handler_slots::scope(|| supervise("room", &handling, message.handle)).0.unwrap_err()
 }

@@ -13,12 +13,12 @@ use super::{
     table::TableRun,
 };
 use serde::{Serialize, de::DeserializeOwned};
-use simpledynamo_data::entity::{BodyForm, Handled, Handling, MessageType, SpanId, Waiter};
+use simpledynamo_data::entity::{BodyForm, Handled, Handling, MessageType, Room, SpanId, Waiter};
 use simpledynamo_data::types::tables::TableChanges;
 use simpledynamo_protocol::time::WallMillis;
 
-/// The size limit of a row in a cluster with the default limits.
-const ROW_BYTES_MAX: usize = 1 << 20;
+/// The size limit of a row and of a record in a cluster with the default limits.
+const VALUE_BYTES_MAX: usize = 1 << 20;
 
 /// One entity without a cluster. Its effects are returned, and not carried out.
 ///
@@ -38,13 +38,27 @@ pub struct HandlerTest<E> {
     pub now: WallMillis,
     /// Determines the [random numbers](Cx::random) of the next message, which increments it.
     pub seed: u64,
+    /// The space that each handler sees in the record, at first that of a new entity.
+    #[doc(hidden)]
+    pub room: Room,
+    /// Makes each call a fallback call with this reason.
+    #[doc(hidden)]
+    pub failure: Option<String>,
 }
 
 impl<E: Entity> HandlerTest<E> {
     /// Creates the entity with this name and state.
     #[must_use]
     pub fn new(key: &str, state: E) -> HandlerTest<E> {
-        HandlerTest { state, tables: Tables::default(), key: key.to_owned(), now: 0, seed: 1 }
+        HandlerTest {
+            state,
+            tables: Tables::default(),
+            key: key.to_owned(),
+            now: 0,
+            seed: 1,
+            room: Room::of_empty(VALUE_BYTES_MAX),
+            failure: None,
+        }
     }
 
     /// Handles a message, which may be an [`Answer`](super::Answer) or that of a timer.
@@ -106,6 +120,9 @@ impl<E: Entity> HandlerTest<E> {
                 tries_left: None,
                 span,
                 rows: None,
+                room: self.room,
+                failure: self.failure.as_deref(),
+                is_dry_run_incomplete: false,
             },
             tables,
         )
@@ -115,7 +132,7 @@ impl<E: Entity> HandlerTest<E> {
 fn finish<R>(reply: Loaded<R>, tables: &TableRun) -> Result<(R, TableChanges), String> {
     let Ok(changes) = tables.finish() else { unreachable!("all rows are loaded") };
     let changes = changes.map_err(|(why, _)| why)?;
-    changes.check_row_sizes(ROW_BYTES_MAX)?;
+    changes.check_row_sizes(VALUE_BYTES_MAX)?;
     Ok((reply.map_err(|_| FOREIGN_ERROR)?, changes))
 }
 

@@ -2,9 +2,9 @@
 
 use super::{
     arity_error,
-    effects::exceeded_size,
     handling::{load, store},
     jobs::store_job,
+    limits::exceeded_size,
 };
 use crate::{
     commands::execution::{CommandResult, Execution, Stop},

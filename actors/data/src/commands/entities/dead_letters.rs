@@ -2,9 +2,9 @@
 
 use super::{
     arity_error,
-    effects::exceeded_limit,
     handling::{load, store},
     jobs,
+    limits::exceeded_limit,
 };
 use crate::{
     commands::{

@@ -2,13 +2,13 @@
 //!
 //! A failure is counted in the write that postpones the message, so the tries are bounded whichever
 //! nodes make them. A postponed message delays only later ones to the same receiver. A timer that this
-//! node declines delays all later timers of its entity.
+//! node declines, or that finds its entity full, delays all later timers of its entity.
 
 use super::{
     arity_error,
     dead_letters::bury,
     effects::{end, span_of_write},
-    handling::{HandlingResult, Incoming, handle, load, store},
+    handling::{Asker, HandlingResult, Incoming, handle, load, store},
 };
 use crate::{
     commands::execution::{CommandResult, Execution, Stop},
@@ -91,6 +91,7 @@ pub(super) fn try_message(
 
 /// The pause before the next try of a refused message. `None` if it has none.
 pub(super) fn backoff(delivery: DeliveryState, refusal: &HandlerRefusal) -> Option<u64> {
+    debug_assert_ne!(refusal.cause, RefusalCause::Full, "a postponement is no failed try");
     if refusal.cause == RefusalCause::Permanent {
         return None;
     }
@@ -160,7 +161,9 @@ pub(super) fn wake(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
         let mode = if is_head { TryMode::of(options) } else { TryMode::Tentative };
         match fire(exec, key, entity, timer, mode) {
             Err(stop) if is_decline(&stop) && (!reports.is_empty() || progress.is_some()) => break,
-            report => reports.push(report?),
+            Err(stop) => return Err(stop),
+            Ok(Some(report)) => reports.push(report),
+            Ok(None) => break,
         }
     }
     Ok(Frame::Array(reports.into_iter().map(DeliveryReport::into_frame).chain(progress).collect()))
@@ -195,14 +198,15 @@ fn fire_end(
     Ok(DeliveryReport { outcome: DeliveryOutcome::Handled, letter: describe(exec, key, &outgoing) })
 }
 
-/// Fires a timer that has been removed from `entity`, and stores the result.
+/// Fires a timer that has been removed from `entity`, and stores the result. `None` if the entity is
+/// full. The timer then stays due, and so keeps its place before the later ones and the end.
 fn fire(
     exec: &mut Execution,
     key: &Bytes,
     mut entity: StoredEntity,
     mut timer: Timer,
     mode: TryMode,
-) -> Result<DeliveryReport, Stop> {
+) -> Result<Option<DeliveryReport>, Stop> {
     let (now, delivery) = (exec.wall(), timer.delivery);
     let (to, message, body) = (key.clone(), timer.message.clone(), timer.body.clone());
     let kind = DeliveryKind::Timer;
@@ -220,36 +224,44 @@ fn fire(
     let refusal = match try_message(exec, Ok(Rc::new(receiver)), &incoming, mode)? {
         Ok((next, _)) => {
             store(exec, key, next.unwrap_or(entity))?;
-            return Ok(DeliveryReport { outcome: DeliveryOutcome::Handled, letter });
+            return Ok(Some(DeliveryReport { outcome: DeliveryOutcome::Handled, letter }));
         }
+        Err(HandlerRefusal { cause: RefusalCause::Full, .. }) => return Ok(None),
         Err(refusal) => refusal,
     };
     letter.reason = refusal.error.shortened();
     if let Some(pause) = backoff(delivery, &refusal) {
         timer.delivery.failures += 1;
         entity.set_timer(Timer { at: now + pause, ..timer });
-        if entity.size_above(exec.value_bytes_max()).is_none() {
-            store(exec, key, entity)?;
-            return Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter });
-        }
-        entity.timers.pop();
+        store(exec, key, entity)?;
+        return Ok(Some(DeliveryReport { outcome: DeliveryOutcome::Failed, letter }));
     }
     store(exec, key, entity)?;
-    give_up(exec, key, letter)
+    give_up(exec, key, letter).map(Some)
 }
 
 pub(super) fn stored_message<'a>(
     outgoing: &'a OutgoingMessage,
     from: Option<&'a Bytes>,
 ) -> Incoming<'a> {
+    let failures = outgoing.delivery.failures;
+    let message = entity::handler_name(&outgoing.message);
+    let mut asker = None;
+    if let Some(key) = from
+        && outgoing.kind == DeliveryKind::Ask
+    {
+        asker = Some(Asker { key, answer: &outgoing.answer, is_look: message != outgoing.message });
+    }
     Incoming {
         key: &outgoing.to,
-        message: &outgoing.message,
+        message,
         body: &outgoing.body,
         form: BodyForm::Binary,
         span: outgoing.delivery.span,
-        failures: Some(outgoing.delivery.failures),
-        asker: from.filter(|_| outgoing.kind == DeliveryKind::Ask).map(|it| (it, &outgoing.answer)),
+        failures: Some(failures),
+        is_last_try: failures >= BACKOFF.len() as u64,
+        is_from_itself: from == Some(&outgoing.to),
+        asker,
     }
 }
 

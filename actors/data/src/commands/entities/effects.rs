@@ -1,6 +1,6 @@
-//! Effects: adds a handler's messages, jobs, timers and subscriptions to its entity, within limits.
+//! Effects: adds a handler's messages, jobs, timers and subscriptions to its entity.
 
-use super::{handling::Incoming, topics::last_position};
+use super::{handling::Incoming, limits::RECEIVER_BYTES_MAX, topics::last_position};
 use crate::{
     commands::execution::{Execution, Stop},
     common::splitmix,
@@ -14,11 +14,6 @@ use crate::{
     value::{Key, database::Database},
 };
 use bytes::Bytes;
-
-/// The most outgoing messages and timers that one entity may hold in total. Stops message loops.
-const PENDING_MAX: usize = 10_000;
-/// The longest key of a receiver. It leaves room for a database prefix.
-const RECEIVER_BYTES_MAX: usize = 65_000;
 
 /// Derives a span id for a message that has none, from the write that needs it.
 pub(super) fn span_of_write(exec: &mut Execution, key: &[u8]) -> Result<SpanId, Stop> {
@@ -144,26 +139,4 @@ fn subscribe(
     };
     entity.subscriptions.push(Subscription { topic, message, position, delivery });
     Ok(())
-}
-
-pub(super) fn exceeded_limit(entity: &StoredEntity, bytes_max: usize) -> Option<String> {
-    if entity.pending() > PENDING_MAX {
-        return Some(format!("it would have more than {PENDING_MAX} pending messages and timers"));
-    }
-    if entity.outbox.iter().any(|outgoing| outgoing.to.len() > RECEIVER_BYTES_MAX) {
-        return Some(format!("a receiver's key would have more than {RECEIVER_BYTES_MAX} bytes"));
-    }
-    exceeded_size(entity, bytes_max)
-}
-
-pub(super) fn exceeded_size(entity: &StoredEntity, bytes_max: usize) -> Option<String> {
-    // A delivery can renumber the interned strings, which must not make the entity too large.
-    let reserve = 4 * entity.pending();
-    entity.size_above(bytes_max.saturating_sub(reserve)).map(|bytes| {
-        let bytes = bytes + reserve;
-        format!(
-            "the entity would have {bytes} bytes: the largest value has {bytes_max} \
-             (limits.value_bytes)"
-        )
-    })
 }

@@ -2,14 +2,17 @@
 
 use super::{
     claims::claim_new_jobs,
-    effects::{add_effects, exceeded_limit},
-    idempotency, tables,
+    effects::add_effects,
+    idempotency,
+    limits::{self, Draining},
+    tables,
 };
 use crate::{
     commands::execution::{Execution, Stop},
+    common::failure::STORED_CHARS_MAX,
     entity::{
         self, BACKOFF, BodyForm, DeliveryKind, HandlerInput, HandlerRefusal, Handling,
-        HandlingError, RefusalCause, SpanId, TAG_SEPARATOR, Waiter,
+        HandlingError, MessageType, RefusalCause, Room, SpanId, TAG_SEPARATOR, Waiter,
     },
     types::{
         entity::{OutgoingMessage, StoredEntity},
@@ -19,6 +22,7 @@ use crate::{
 use bytes::Bytes;
 use std::rc::Rc;
 
+#[derive(Clone, Copy)]
 pub(super) struct Incoming<'a> {
     pub(super) key: &'a [u8],
     pub(super) message: &'a [u8],
@@ -27,8 +31,21 @@ pub(super) struct Incoming<'a> {
     pub(super) span: SpanId,
     /// The failed tries of a timer, or of a message from an outbox or a topic.
     pub(super) failures: Option<u64>,
-    /// For an entity's ask: that entity's key, and the name of its message for the reply.
-    pub(super) asker: Option<(&'a Bytes, &'a Bytes)>,
+    /// Whether a failure ends the message, as an error or a dead letter.
+    pub(super) is_last_try: bool,
+    /// Whether the message is from the entity's own outbox, and so holds up the later ones to itself.
+    pub(super) is_from_itself: bool,
+    pub(super) asker: Option<Asker<'a>>,
+}
+
+/// The entity that has stored an ask.
+#[derive(Clone, Copy)]
+pub(super) struct Asker<'a> {
+    pub(super) key: &'a Bytes,
+    /// The name of its message for the reply, with the tag.
+    pub(super) answer: &'a Bytes,
+    /// Whether the handler must be read-only.
+    pub(super) is_look: bool,
 }
 
 /// The entity after a message, unless the message is read-only, and the reply.
@@ -54,10 +71,17 @@ pub(super) fn store(exec: &mut Execution, key: &[u8], entity: StoredEntity) -> R
     Ok(())
 }
 
-/// Whether this node has a handler for the message.
+fn message_type(exec: &Execution, key: &[u8], message: &[u8]) -> Option<&'static MessageType> {
+    exec.context().entities.find(entity::names(key)?.0)?.message(message)
+}
+
+/// Whether this node has a handler for the stored message.
 pub(super) fn is_known(exec: &Execution, key: &[u8], message: &[u8]) -> bool {
-    let kind = entity::names(key).and_then(|(name, _)| exec.context().entities.find(name));
-    kind.is_some_and(|kind| kind.message(message).is_some())
+    message_type(exec, key, entity::handler_name(message)).is_some()
+}
+
+pub(super) fn has_fallback(exec: &Execution, key: &[u8], message: &[u8]) -> bool {
+    message_type(exec, key, message).is_some_and(|it| it.has_fallback)
 }
 
 /// Runs the handler on `entity`. The caller must store the result.
@@ -65,6 +89,39 @@ pub(super) fn handle(
     exec: &mut Execution,
     entity: &StoredEntity,
     incoming: &Incoming<'_>,
+) -> Result<HandlingResult, Stop> {
+    let first = match call_handler(exec, entity, incoming, None)? {
+        Ok(handled) => return Ok(Ok(handled)),
+        Err(refusal) => refusal,
+    };
+    let is_lost = match first.cause {
+        RefusalCause::Permanent => true,
+        RefusalCause::Failure | RefusalCause::Panic => incoming.is_last_try,
+        RefusalCause::Deliberate
+        | RefusalCause::Full
+        | RefusalCause::UnknownName { .. }
+        | RefusalCause::Undecodable(_) => false,
+    };
+    if !is_lost || !has_fallback(exec, incoming.key, incoming.message) {
+        return Ok(Err(first));
+    }
+    let reason = format!("{:.STORED_CHARS_MAX$}", first.error.reason);
+    Ok(call_handler(exec, entity, incoming, Some(&reason))?.map_err(|second| match second.cause {
+        // The first failure is the one that the program's author must correct.
+        RefusalCause::Failure | RefusalCause::Panic | RefusalCause::Permanent => first,
+        RefusalCause::Deliberate
+        | RefusalCause::Full
+        | RefusalCause::UnknownName { .. }
+        | RefusalCause::Undecodable(_) => second,
+    }))
+}
+
+/// `failure` makes this a [fallback](MessageType::has_fallback) call.
+fn call_handler(
+    exec: &mut Execution,
+    entity: &StoredEntity,
+    incoming: &Incoming<'_>,
+    failure: Option<&str>,
 ) -> Result<HandlingResult, Stop> {
     let Incoming { key, message, body, form, span, failures, .. } = *incoming;
     let Some((type_name, name)) = entity::names(key) else {
@@ -86,6 +143,8 @@ pub(super) fn handle(
     let is_suspect = entities.waiter() == Waiter::ThreadInDoubt;
     let now = exec.wall();
     let tries_left = failures.map(|failures| (BACKOFF.len() as u64).saturating_sub(failures));
+    let bytes_max = exec.value_bytes_max();
+    let room = if message.has_fallback { limits::room(entity, bytes_max) } else { Room::default() };
     let handling = Handling {
         name,
         now,
@@ -98,6 +157,9 @@ pub(super) fn handle(
         tries_left,
         span,
         rows: None,
+        room,
+        failure,
+        is_dry_run_incomplete: false,
     };
     let refused = |(why, cause)| Ok(Err(HandlerRefusal::new(type_name, name, why, cause)));
     let mut handled = match tables::run_with_rows(type_name, entity, handling)? {
@@ -124,8 +186,12 @@ pub(super) fn handle(
     };
     let reply = std::mem::take(&mut handled.reply);
     let Some(state) = handled.state.take() else { return Ok(Ok((None, reply))) };
-    if let Some((asker, answer)) = incoming.asker {
-        handled.outbox.push(answer_to((asker, answer), name, body, Ok(&reply)));
+    if let Some(asker) = incoming.asker {
+        if asker.is_look {
+            let why = format!("{} is not read-only: ask it instead", message.name);
+            return refused((why, RefusalCause::Permanent));
+        }
+        handled.outbox.push(answer_to((asker.key, asker.answer), name, body, Ok(&reply)));
     }
     let (version, state) = (kind.version, state.into());
     let mut next = StoredEntity { version, state, has_ended: false, ..entity.clone() };
@@ -135,8 +201,9 @@ pub(super) fn handle(
     let writes_rows = handled.rows.has_writes();
     let messages = handled.outbox.len();
     add_effects(exec, &mut next, incoming, handled)?;
-    if let Some(why) = exceeded_limit(&next, exec.value_bytes_max()) {
-        return refused((why, RefusalCause::Failure));
+    let draining = Draining { added: messages, blocked: incoming.is_from_itself.then_some(key) };
+    if let Some(excess) = limits::excess(&next, draining, bytes_max) {
+        return refused(excess);
     }
     claim_new_jobs(exec, &mut next, messages);
     if writes_rows {

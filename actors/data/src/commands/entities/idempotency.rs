@@ -8,8 +8,8 @@
 //! knows it: by a row that stands for it, or by [`StoredEntity::spilled_until`].
 
 use super::{
-    effects::exceeded_size,
     handling::{load, store},
+    limits::exceeded_size,
     repetition::{Earlier, byte_digest},
 };
 use crate::{

@@ -5,8 +5,9 @@ use super::{
     claims::{give_keys_to_claims, take_job},
     dead_letters,
     delivery::{TryMode, describe, is_decline, stored_message, try_message},
-    effects::{exceeded_limit, span_of_write},
+    effects::span_of_write,
     handling::{Incoming, load, store},
+    limits::exceeded_limit,
 };
 use crate::{
     commands::execution::{CommandResult, Execution, Stop},

@@ -10,6 +10,7 @@ mod handling;
 mod idempotency;
 mod jobs;
 mod leases;
+mod limits;
 mod outbox;
 mod repetition;
 mod subscriptions;
@@ -104,8 +105,17 @@ fn ask(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     }
     let mut replies = Vec::with_capacity(messages.len());
     for Invocation { span, key, message, body, form, .. } in &messages {
-        let incoming =
-            Incoming { key, message, body, form: *form, span: *span, failures: None, asker: None };
+        let incoming = Incoming {
+            key,
+            message,
+            body,
+            form: *form,
+            span: *span,
+            failures: None,
+            is_last_try: true,
+            is_from_itself: false,
+            asker: None,
+        };
         let entity = load(exec, key)?;
         let (next, reply) = handle(exec, &entity, &incoming)?.map_err(|it| stop_at(exec, it))?;
         drop(entity);

@@ -4,8 +4,8 @@
 
 use super::{
     arity_error,
-    effects::exceeded_limit,
     handling::{answer_to, is_known, load, store},
+    limits::{Draining, excess},
 };
 use super::{
     delivery::{TryMode, backoff, describe, give_up, is_decline, stored_message, try_message},
@@ -48,8 +48,8 @@ pub(super) const TIME_MAX: Duration = Duration::from_millis(80);
 const READ_GROUP: usize = 64;
 /// How many batches are tried while their receivers need a newer program.
 const SELECTIONS_MAX: usize = 4;
-/// Milliseconds after which a refused ask is repeated if its sender has no space for the answer.
-const ANSWER_PAUSE: u64 = 200;
+/// Milliseconds after which a postponed message is tried again.
+const POSTPONEMENT: u64 = 100;
 
 #[derive(Clone, Copy)]
 struct Options<'a> {
@@ -153,7 +153,9 @@ fn deliver_batch(
         }
         let stays = match batch.deliver(exec, index) {
             Ok(report) => {
-                let stays = report.as_ref().is_some_and(|it| it.outcome == DeliveryOutcome::Failed);
+                let stays = report.as_ref().is_some_and(|it| {
+                    matches!(it.outcome, DeliveryOutcome::Failed | DeliveryOutcome::Postponed)
+                });
                 reports.push(report.map_or(Frame::Nil, DeliveryReport::into_frame));
                 stays
             }
@@ -284,6 +286,11 @@ impl Batch<'_> {
         }
         match result {
             Err(refusal) => return Ok(Some(refusal)),
+            Ok((None, reply)) if outgoing.kind == DeliveryKind::Ask => {
+                return Ok(
+                    keep_answer(exec, self.key, &mut self.sender, outgoing, Ok(&reply)).err()
+                );
+            }
             Ok((None, _)) => {}
             Ok((Some(next), _)) if to == self.key => {
                 // An end removes outgoing messages. The id of an untyped job has the key's version
@@ -314,6 +321,29 @@ fn publish(
     }
 }
 
+/// Stores the answer to an ask in the outbox of its own sender, because the receiver writes nothing.
+fn keep_answer(
+    exec: &Execution,
+    key: &Bytes,
+    sender: &mut StoredEntity,
+    ask: &OutgoingMessage,
+    result: Result<&[u8], &str>,
+) -> Result<(), HandlerRefusal> {
+    let from = entity::names(&ask.to).map_or("", |(_, name)| name);
+    let answer = answer_to((key, &ask.answer), from, &ask.body, result);
+    let span = ask.delivery.span;
+    let delivery = DeliveryState { span: span.child(0), parent: span, failures: 0 };
+    sender.outbox.push_back(OutgoingMessage { delivery, ..answer });
+    let draining = Draining { added: 1, blocked: Some(&ask.to) };
+    let Some((why, cause)) = excess(sender, draining, exec.value_bytes_max()) else {
+        return Ok(());
+    };
+    sender.outbox.pop_back();
+    let (type_name, name) = entity::names(key).unwrap_or_default();
+    let why = format_args!("an answer does not fit: {why}");
+    Err(HandlerRefusal::new(type_name, name, why, cause))
+}
+
 /// Updates the sender of a refused message, which has been removed from its outbox at `index`.
 fn after_refusal(
     exec: &mut Execution,
@@ -322,44 +352,34 @@ fn after_refusal(
     refusal: &HandlerRefusal,
     mut letter: DeadLetter,
 ) -> Result<DeliveryReport, Stop> {
-    let (delivery, max) = (outgoing.delivery, exec.value_bytes_max());
+    let delivery = outgoing.delivery;
     let is_ask = outgoing.kind == DeliveryKind::Ask;
     let is_final_answer = is_ask && refusal.cause == RefusalCause::Deliberate;
-    if let Some(pause) = backoff(delivery, refusal).filter(|_| !is_final_answer) {
+    let mut is_full = refusal.cause == RefusalCause::Full;
+    if !is_full
+        && !is_final_answer
+        && let Some(pause) = backoff(delivery, refusal)
+    {
         let delivery = DeliveryState { failures: delivery.failures + 1, ..delivery };
         let not_before = exec.wall() + pause;
-        sender.outbox.insert(index, OutgoingMessage { not_before, delivery, ..outgoing.clone() });
-        if sender.size_above(max).is_none() {
-            return Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter });
-        }
-        sender.outbox.remove(index);
+        sender.outbox.insert(index, OutgoingMessage { not_before, delivery, ..outgoing });
+        return Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter });
     }
-    let mut is_answered = false;
-    if is_ask {
-        let from = entity::names(&outgoing.to).map_or("", |(_, name)| name);
-        let answer = answer_to((key, &outgoing.answer), from, &outgoing.body, Err(&letter.reason));
-        let delivery =
-            DeliveryState { span: delivery.span.child(0), parent: delivery.span, failures: 0 };
-        sender.outbox.push_back(OutgoingMessage { delivery, ..answer });
-        // Each ask that is postponed below needs space for its time.
-        let reserve = 8 * sender.outbox.len();
-        is_answered = exceeded_limit(sender, max.saturating_sub(reserve)).is_none();
-        if is_answered {
-            // A retry would contradict the answer.
-            letter.forbid_retry();
-        } else {
-            sender.outbox.pop_back();
-            if sender.outbox.iter().any(|it| it.kind == DeliveryKind::Answer && it.to == *key) {
-                // The earlier answers of a multicast leave first, and free the space.
-                let not_before = exec.wall() + ANSWER_PAUSE;
-                sender.outbox.insert(index, OutgoingMessage { not_before, ..outgoing });
-                return Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter });
+    if is_ask && !is_full {
+        match keep_answer(exec, key, sender, &outgoing, Err(&letter.reason)) {
+            Ok(()) if is_final_answer => {
+                return Ok(DeliveryReport { outcome: DeliveryOutcome::Refused, letter });
             }
-            letter.reason.push_str("; the sender is too large to take this answer");
+            // A retry would contradict the answer.
+            Ok(()) => letter.forbid_retry(),
+            Err(HandlerRefusal { cause: RefusalCause::Full, .. }) => is_full = true,
+            Err(_) => letter.reason.push_str("; the sender is too large to take this answer"),
         }
     }
-    if is_final_answer && is_answered {
-        return Ok(DeliveryReport { outcome: DeliveryOutcome::Refused, letter });
+    if is_full {
+        let not_before = exec.wall() + POSTPONEMENT;
+        sender.outbox.insert(index, OutgoingMessage { not_before, ..outgoing });
+        return Ok(DeliveryReport { outcome: DeliveryOutcome::Postponed, letter });
     }
     give_up(exec, key, letter)
 }

@@ -13,7 +13,7 @@ use crate::{
     commands::execution::{CommandResult, Execution, Stop},
     common::args::SYNTAX,
     entity::{
-        DeadLetter, DeliveryOutcome, DeliveryReport, Waiter,
+        DeadLetter, DeliveryOutcome, DeliveryReport, RefusalCause, Waiter,
         observer::{ObservedMessage, held_until},
         subscriptions::{Cursor, TopicEvent},
         topics::TopicPage,
@@ -68,6 +68,7 @@ pub(super) fn consume(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
             Err(stop) if is_decline(&stop) && !reports.is_empty() => break,
             report => report?,
         };
+        let Some(report) = report else { break };
         // The other nodes have declined only the first message.
         subscriber.mode = TryMode::Tentative;
         let is_handled = report.outcome == DeliveryOutcome::Handled;
@@ -93,13 +94,13 @@ struct Subscriber<'a> {
 }
 
 impl Subscriber<'_> {
-    /// Tries one message or gap, and stores the result.
+    /// Tries one message or gap, and stores the result. `None` if the entity is full.
     fn handle(
         &mut self,
         exec: &mut Execution,
         entity: &StoredEntity,
         event: &TopicEvent,
-    ) -> Result<DeliveryReport, Stop> {
+    ) -> Result<Option<DeliveryReport>, Stop> {
         let topic = self.subscription.topic.clone();
         let delivery = self.subscription.delivery;
         let outgoing = OutgoingMessage {
@@ -126,8 +127,9 @@ impl Subscriber<'_> {
                     next.unwrap_or_else(|| with_subscription(entity, &advanced)),
                 )?;
                 self.subscription = advanced;
-                return Ok(DeliveryReport { outcome: DeliveryOutcome::Handled, letter });
+                return Ok(Some(DeliveryReport { outcome: DeliveryOutcome::Handled, letter }));
             }
+            Err(refusal) if refusal.cause == RefusalCause::Full => return Ok(None),
             Err(refusal) => refusal,
         };
         let place = format!("{} at position {}", Key::from(&topic[..]), event.position);
@@ -135,12 +137,12 @@ impl Subscriber<'_> {
         if backoff(delivery, &refusal).is_some() {
             self.subscription.delivery.failures += 1;
             store(exec, self.key, with_subscription(entity, &self.subscription))?;
-            return Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter });
+            return Ok(Some(DeliveryReport { outcome: DeliveryOutcome::Failed, letter }));
         }
         store(exec, self.key, with_subscription(entity, &advanced))?;
         // A retry goes through the outbox of the sender, and a topic has none.
         letter.from = letter.to.clone();
-        give_up(exec, self.key, letter)
+        give_up(exec, self.key, letter).map(Some)
     }
 }
 

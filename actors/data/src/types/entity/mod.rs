@@ -19,6 +19,9 @@ pub use codec::{StoredLeases, may_subscribe};
 pub use job::{AnswerTo, Claim, JobEnding, JobProgress, StoredJob};
 pub use lease::{ClaimerSlot, JobClaimer, Lease, LeaseTerms, TryId};
 
+/// The most [pending](StoredEntity::pending) entries of one entity. Stops message loops.
+pub(crate) const PENDING_MAX: usize = 10_000;
+
 /// The trace context and the failed tries of a stored message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DeliveryState {
@@ -37,7 +40,7 @@ pub struct OutgoingMessage {
     pub kind: DeliveryKind,
     /// For an ask or a job, the name of the sender's message that takes the reply.
     pub answer: Bytes,
-    /// The end of the backoff after a failure, or 0.
+    /// The end of the backoff after a failure or a postponement, or 0.
     pub not_before: WallMillis,
     pub delivery: DeliveryState,
 }

@@ -42,6 +42,8 @@ use std::collections::VecDeque;
 const OVERHEAD_BYTES: usize = 96;
 /// More than the present form adds to a [`legacy`] one: once, and for each message or entry.
 const GROWTH_BYTES: usize = 8;
+/// The bytes by which a message grows when it gets a backoff, until the year 2109.
+const BACKOFF_BYTES: u32 = 5;
 
 impl StoredEntity {
     /// Decodes the committed contents of a key, without their tables.
@@ -58,7 +60,7 @@ impl StoredEntity {
 
     /// The size limit of a stored header, where `max` is that of handlers. An entity in a legacy
     /// form grows when it is written, and a full one must still be restored and do its work. So
-    /// must a full job, which grows by its progress.
+    /// must a full job, which grows by its progress, and a full sender, which grows by its backoffs.
     #[must_use]
     pub fn header_bytes_max(header: &Value, max: usize) -> usize {
         if header.len() <= max {
@@ -69,7 +71,7 @@ impl StoredEntity {
         max + GROWTH_BYTES * (1 + entity.pending()) + entity.idempotency.len() + progress
     }
 
-    /// The size of the encoding, if it exceeds `max` bytes.
+    /// The [size](StoredEntity::size), if it exceeds `max` bytes.
     pub(crate) fn size_above(&self, max: usize) -> Option<usize> {
         let messages = self.outbox.iter();
         let directory = self.tables.iter().flat_map(|tables| tables.directory().keys());
@@ -84,10 +86,18 @@ impl StoredEntity {
         if sizes.map(|bytes| bytes + OVERHEAD_BYTES).sum::<usize>() <= max {
             return None;
         }
+        let bytes = self.size();
+        (bytes > max).then_some(bytes)
+    }
+
+    /// The size of the encoding without the messages' backoffs, so that a full sender can postpone
+    /// all of them. [`StoredEntity::header_bytes_max`] has space for those.
+    pub(crate) fn size(&self) -> usize {
         let mut to = Packer::default();
         self.write_to(&mut to);
-        let bytes = to.into_bytes().len();
-        (bytes > max).then_some(bytes)
+        let further_bytes = |it: &OutgoingMessage| it.not_before.checked_ilog2().unwrap_or(0) / 7;
+        let backoffs = self.outbox.iter().map(|it| further_bytes(it).min(BACKOFF_BYTES) as usize);
+        to.into_bytes().len().saturating_sub(backoffs.sum())
     }
 
     pub(crate) fn write_to(&self, to: &mut Packer) {
