@@ -70,8 +70,10 @@ pub use catch_panic::catch_panic;
 pub use catch_panic::is_handling;
 pub use context::Cx;
 #[doc(hidden)]
-pub use encoding::{DecodeWithout, NamedFormat, check_unchanged, decode_without, to_json};
-pub use encoding::{check_decoding, decode, register_job};
+pub use encoding::{
+    DecodeWithout, NamedFormat, Reencode, check_unchanged, decode_without, reencode, to_json,
+};
+pub use encoding::{IgnoredFields, check_decoding, decode, register_job};
 #[doc(hidden)]
 pub use invoke::{
     ExecutionObserver, ShowViaNothing, ShowViaSerialize, Tied, ViaHandle, ViaLook, ViaNothing,

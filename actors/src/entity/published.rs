@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::DeserializeOwn
 /// [`entity!`](crate::entity!) lists it under an alias: `type Line = Published<String>;`.
 // The runtime writes the fields in this order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(bound(serialize = "M: Serialize", deserialize = "M: DeserializeOwned"))]
+#[serde(bound(serialize = "M: Serialize", deserialize = "M: Serialize + DeserializeOwned"))]
 pub struct Published<M> {
     /// The next message, or the gap that takes its place.
     #[serde(serialize_with = "write_message", deserialize_with = "read_message")]
@@ -36,7 +36,7 @@ fn write_message<M: Serialize, S: Serializer>(
     json.serialize(output)
 }
 
-fn read_message<'de, M: DeserializeOwned, D: Deserializer<'de>>(
+fn read_message<'de, M: Serialize + DeserializeOwned, D: Deserializer<'de>>(
     input: D,
 ) -> Result<Result<M, TopicGap>, D::Error> {
     if input.is_human_readable() {

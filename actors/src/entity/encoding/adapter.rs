@@ -4,14 +4,22 @@
 //! look alike.
 
 use super::{
+    NAMED_DEPTH_MAX, NamedFormat,
     error::{DecodeError, Fault},
+    probe::Probe,
     stack::{StackLimit, TOO_DEEP},
+    survey::{Request, Survey},
 };
 use serde::de::{
     DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error, IgnoredAny, MapAccess,
     SeqAccess, VariantAccess, Visitor, value::BorrowedStrDeserializer,
 };
-use std::{cell::Cell, fmt};
+use std::{
+    any::type_name,
+    borrow::Cow,
+    cell::{Cell, RefCell},
+    fmt,
+};
 
 type Decoded<T> = Result<T, DecodeError>;
 
@@ -22,15 +30,26 @@ pub(super) fn read_message_pack<'de, T: DeserializeOwned>(
     omitted: &'de str,
     stack: StackLimit,
 ) -> Decoded<(T, Option<&'de str>)> {
-    let mut input = rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
-    let notes = Notes { is_message_pack: true, omitted, stack: Some(stack), ..Notes::default() };
-    let value = T::deserialize(Place { notes: &notes, field: "" }.adapt(&mut input));
-    match (value, notes.ignored.get()) {
+    let notes = Notes { omitted, stack: Some(stack), ..Notes::new(NamedFormat::MessagePack) };
+    match (from_message_pack::<T, NAMED_DEPTH_MAX>(bytes, &notes), notes.ignored.get()) {
         (Ok(value), ignored) => Ok((value, ignored)),
         // The ignored field may be the missing one under a new name.
         (Err(_), Some(field)) => Err(DecodeError::unknown("field", field)),
-        (Err(why), None) => Err(why.in_message_pack("")),
+        (Err(why), None) => Err(why),
     }
+}
+
+/// Decodes a format. The notes must be for that format.
+pub(super) type Read<T> = for<'de> fn(&'de [u8], &Notes<'de>) -> Decoded<T>;
+
+pub(super) fn from_message_pack<'de, T: DeserializeOwned, const DEPTH_MAX: usize>(
+    bytes: &'de [u8],
+    notes: &Notes<'de>,
+) -> Decoded<T> {
+    let mut input = rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
+    input.set_max_depth(DEPTH_MAX);
+    let value = T::deserialize(Place { notes, field: "" }.adapt(&mut input));
+    value.map_err(|why| why.in_message_pack(""))
 }
 
 thread_local!(static HAS_OMITTED_FIELD: Cell<bool> = const { Cell::new(false) });
@@ -43,13 +62,20 @@ pub(super) fn can_omit(decode: impl FnOnce()) -> bool {
     HAS_OMITTED_FIELD.get()
 }
 
-/// Decodes JSON. Any client can write it, so only an unknown name suggests another program.
+/// Decodes JSON, and drops the fields that the type lacks.
 pub(in crate::entity) fn read_json<T: DeserializeOwned>(json: &[u8]) -> Decoded<T> {
+    from_json(json, &Notes::new(NamedFormat::Json))
+}
+
+/// Any client can write JSON, so only an unknown name suggests another program.
+pub(super) fn from_json<'de, T: DeserializeOwned>(
+    json: &'de [u8],
+    notes: &Notes<'de>,
+) -> Decoded<T> {
     let mut input = serde_json::Deserializer::from_slice(json);
-    let notes = Notes::default();
-    let value = T::deserialize(Place { notes: &notes, field: "" }.adapt(&mut input));
+    let value = T::deserialize(Place { notes, field: "" }.adapt(&mut input));
     let value = value.map_err(|why| match why.fault {
-        Fault::NeedsOtherProgram(_) => why,
+        Fault::NeedsOtherProgram(_) | Fault::MissingField(_) => why,
         _ => DecodeError::new(why),
     })?;
     input.end().map_err(DecodeError::new)?;
@@ -57,7 +83,7 @@ pub(in crate::entity) fn read_json<T: DeserializeOwned>(json: &[u8]) -> Decoded<
 }
 
 #[derive(Default)]
-struct Notes<'de> {
+pub(super) struct Notes<'de> {
     is_message_pack: bool,
     omitted: &'de str,
     /// MessagePack's own limit counts no enums and options.
@@ -65,10 +91,66 @@ struct Notes<'de> {
     /// The fault of the error that is passing through the format.
     fault: Cell<Fault>,
     last_string: Cell<&'de str>,
+    /// The first field that the type has ignored. In JSON, its name is empty.
     ignored: Cell<Option<&'de str>>,
+    has_buffered: Cell<bool>,
+    survey: Option<RefCell<Survey<'de>>>,
 }
 
-impl Notes<'_> {
+impl<'de> Notes<'de> {
+    pub(super) fn new(format: NamedFormat) -> Notes<'de> {
+        Notes { is_message_pack: format == NamedFormat::MessagePack, ..Notes::default() }
+    }
+
+    pub(super) fn with_survey(self, survey: Survey<'de>) -> Notes<'de> {
+        Notes { survey: Some(RefCell::new(survey)), ..self }
+    }
+
+    pub(super) fn into_survey(self) -> Survey<'de> {
+        self.survey.unwrap_or_default().into_inner()
+    }
+
+    pub(super) fn has_ignored(&self) -> bool {
+        self.ignored.get().is_some()
+    }
+
+    /// Whether the type has made a [`Request::Buffered`].
+    pub(super) fn has_buffered(&self) -> bool {
+        self.has_buffered.get()
+    }
+
+    /// Calls `note` if there is a survey.
+    #[inline]
+    fn survey<R: Default>(&self, note: impl FnOnce(&mut Survey<'de>) -> R) -> R {
+        self.survey.as_ref().map_or_else(R::default, |survey| note(&mut survey.borrow_mut()))
+    }
+
+    fn note_number(&self, bits: u64) {
+        self.survey(|survey| survey.note_number(bits));
+    }
+
+    fn note_bytes(&self, bytes: &[u8]) {
+        self.survey(|survey| survey.note_bytes(bytes));
+    }
+
+    fn note_string(&self, text: &str) {
+        self.survey(|survey| survey.note_string(Cow::Owned(text.to_owned())));
+    }
+
+    fn note_borrowed_string(&self, text: &'de str) {
+        self.last_string.set(text);
+        self.survey(|survey| survey.note_string(Cow::Borrowed(text)));
+    }
+
+    /// Returns whether a probe replaces the value.
+    fn note_buffering(&self) -> bool {
+        self.has_buffered.set(true);
+        self.survey(|survey| {
+            survey.note_request(Request::Buffered);
+            survey.is_at_probe()
+        })
+    }
+
     fn note_struct(&self, fields: &[&str]) {
         if !self.omitted.is_empty() && fields.contains(&self.omitted) {
             HAS_OMITTED_FIELD.set(true);
@@ -167,7 +249,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Adapter<'_, 'de, D> {
     type Error = DecodeError;
 
     forward_requests! {
-        Other: deserialize_any(), deserialize_bool(), deserialize_f32(), deserialize_f64(),
+        Other: deserialize_bool(), deserialize_f32(), deserialize_f64(),
         deserialize_char(), deserialize_str(), deserialize_string(), deserialize_bytes(),
         deserialize_byte_buf(), deserialize_option(), deserialize_seq(), deserialize_map(),
         deserialize_identifier(), deserialize_tuple(length: usize),
@@ -176,6 +258,16 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Adapter<'_, 'de, D> {
         deserialize_enum(name: &'static str, variants: &'static [&'static str])
     }
     forward_requests!(Unit: deserialize_unit(), deserialize_unit_struct(name: &'static str));
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Decoded<V::Value> {
+        let keeps_all = type_name::<V::Value>() == type_name::<serde_json::Value>();
+        if !keeps_all && self.place.notes.note_buffering() {
+            self.inner.deserialize_ignored_any(IgnoredAny).map_err(DecodeError::new)?;
+            return Probe::NEW.deserialize_any(visitor);
+        }
+        let value = self.inner.deserialize_any(self.place.adapt(visitor));
+        value.map_err(|why| self.place.typed_error(&why))
+    }
 
     fn deserialize_struct<V: Visitor<'de>>(
         self,
@@ -199,7 +291,11 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Adapter<'_, 'de, D> {
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Decoded<V::Value> {
         let Place { notes, field } = self.place;
         notes.ignored.set(notes.ignored.get().or(Some(field)));
-        self.inner.deserialize_ignored_any(visitor).map_err(DecodeError::new)
+        if notes.survey.is_none() {
+            return self.inner.deserialize_ignored_any(visitor).map_err(DecodeError::new);
+        }
+        notes.survey(|survey| survey.note_request(Request::Ignored));
+        self.inner.deserialize_any(self.place.adapt(visitor)).map_err(DecodeError::new)
     }
 
     fn is_human_readable(&self) -> bool {
@@ -208,8 +304,9 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Adapter<'_, 'de, D> {
 }
 
 macro_rules! forward_leaves {
-    ($($method:ident($($name:ident: $type:ty)?)),+) => {
+    ($($method:ident($($name:ident: $type:ty => $note:ident($noted:expr))?)),+) => {
         $(fn $method<E: Error>(self $(, $name: $type)?) -> Result<V::Value, E> {
+            $(self.place.notes.$note($noted);)?
             self.inner.$method($($name)?).map_err(|why| self.place.format_error(&why))
         })+
     };
@@ -235,24 +332,33 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Adapter<'_, 'de, V> {
     }
 
     forward_leaves! {
-        visit_bool(flag: bool), visit_char(letter: char), visit_none(), visit_unit(),
-        visit_u8(number: u8), visit_u16(number: u16), visit_u32(number: u32),
-        visit_u64(number: u64), visit_u128(number: u128), visit_i8(number: i8),
-        visit_i16(number: i16), visit_i32(number: i32), visit_i64(number: i64),
-        visit_i128(number: i128), visit_f32(number: f32), visit_f64(number: f64),
-        visit_str(text: &str), visit_string(text: String), visit_bytes(bytes: &[u8]),
-        visit_byte_buf(bytes: Vec<u8>)
+        visit_none(), visit_unit(),
+        visit_bool(flag: bool => note_number(flag.into())),
+        visit_char(letter: char => note_number(letter.into())),
+        visit_u8(number: u8 => note_number(number.into())),
+        visit_u16(number: u16 => note_number(number.into())),
+        visit_u32(number: u32 => note_number(number.into())),
+        visit_u64(number: u64 => note_number(number)),
+        visit_u128(number: u128 => note_number((number != 0).into())),
+        visit_i8(number: i8 => note_number(number.cast_unsigned().into())),
+        visit_i16(number: i16 => note_number(number.cast_unsigned().into())),
+        visit_i32(number: i32 => note_number(number.cast_unsigned().into())),
+        visit_i64(number: i64 => note_number(number.cast_unsigned())),
+        visit_i128(number: i128 => note_number((number != 0).into())),
+        visit_f32(number: f32 => note_number(number.to_bits().into())),
+        visit_f64(number: f64 => note_number(number.to_bits())),
+        visit_str(text: &str => note_string(text)),
+        visit_string(text: String => note_string(&text)),
+        visit_borrowed_str(text: &'de str => note_borrowed_string(text)),
+        visit_bytes(bytes: &[u8] => note_bytes(bytes)),
+        visit_byte_buf(bytes: Vec<u8> => note_bytes(&bytes))
     }
     forward_contents! {
         visit_some(Deserializer), visit_newtype_struct(Deserializer), visit_enum(EnumAccess)
     }
 
-    fn visit_borrowed_str<E: Error>(self, text: &'de str) -> Result<V::Value, E> {
-        self.place.notes.last_string.set(text);
-        self.inner.visit_borrowed_str(text).map_err(|why| self.place.format_error(&why))
-    }
-
     fn visit_borrowed_bytes<E: Error>(self, bytes: &'de [u8]) -> Result<V::Value, E> {
+        self.place.notes.note_bytes(bytes);
         let value = match <[u8; 16]>::try_from(bytes) {
             // The bytes do not tell whether the number is signed.
             Ok(wide) if self.wanted == Wanted::Integer => u64::try_from(u128::from_be_bytes(wide))
@@ -300,7 +406,10 @@ impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Adapter<'_, 'de, A> {
     type Error = DecodeError;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Decoded<Option<S::Value>> {
+        let notes = self.place.notes;
+        let list = notes.survey(Survey::begin_element);
         let element = self.inner.next_element_seed(self.place.adapt(seed));
+        notes.survey(|survey| survey.end_element(list, !matches!(element, Ok(None))));
         element.map_err(|why| self.place.typed_error(&why))
     }
 
@@ -324,7 +433,11 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Adapter<'_, 'de, A> {
             return Ok(None);
         }
         self.place.notes.last_string.take();
+        let contents = self.place.notes.survey(Survey::begin_key);
         let key = self.inner.next_key_seed(self.place.adapt(seed));
+        if matches!(key, Ok(None)) {
+            self.place.notes.survey(|survey| survey.end_map(contents));
+        }
         if self.wanted == Wanted::Struct {
             self.place.field = self.place.notes.last_string.get();
         }
@@ -332,7 +445,10 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Adapter<'_, 'de, A> {
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Decoded<S::Value> {
-        self.inner.next_value_seed(self.place.adapt(seed)).map_err(|why| {
+        let map = self.place.notes.survey(Survey::begin_entry);
+        let value = self.inner.next_value_seed(self.place.adapt(seed));
+        self.place.notes.survey(|survey| survey.end_entry(map));
+        value.map_err(|why| {
             let why = self.place.typed_error(&why);
             if self.wanted == Wanted::Struct { why.in_message_pack(self.place.field) } else { why }
         })

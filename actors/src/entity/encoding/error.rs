@@ -5,12 +5,20 @@
 use postcard::{DeserializerError, UnexpectedEnd};
 use serde::de::{self, Unexpected, value::Error as SerdeError};
 use simpledynamo_data::entity::{HandlerInput, RefusalCause};
-use std::fmt;
+use std::{cell::Cell, fmt};
 
 const OPTION: &str = "an Option";
 const WIDER_INTEGER: &str = "a wider integer";
 /// A lacked name is cut to this many characters, because a client can send any name.
 const NAME_CHARS_MAX: usize = 64;
+
+thread_local!(static RAISED: Cell<u64> = const { Cell::new(0) });
+
+/// The number of errors that types have raised on this thread. It includes those that serde has
+/// discarded, as it does for each variant of an untagged enum that does not fit.
+pub(super) fn raised() -> u64 {
+    RAISED.get()
+}
 
 #[derive(Debug)]
 pub(in crate::entity) struct DecodeError {
@@ -58,6 +66,17 @@ impl DecodeError {
 
     pub(super) fn unknown(what: &str, name: &str) -> DecodeError {
         DecodeError::unknown_name(name, format_args!("the type lacks the stored {what} `{name}`"))
+    }
+
+    /// The error for a field that the type would drop.
+    pub(super) fn dropped(name: &str) -> DecodeError {
+        let text = format!("the type lacks the field `{name:.NAME_CHARS_MAX$}`");
+        DecodeError::unknown_name(name, text)
+    }
+
+    fn raise(self) -> DecodeError {
+        RAISED.set(RAISED.get() + 1);
+        self
     }
 
     fn unknown_name(name: &str, text: impl fmt::Display) -> DecodeError {
@@ -127,15 +146,15 @@ fn is_primitive(wanted: &str, classes: &[char]) -> bool {
 
 impl de::Error for DecodeError {
     fn custom<T: fmt::Display>(text: T) -> DecodeError {
-        DecodeError::new(text)
+        DecodeError::new(text).raise()
     }
 
     fn unknown_field(name: &str, known: &'static [&'static str]) -> DecodeError {
-        DecodeError::unknown_name(name, SerdeError::unknown_field(name, known))
+        DecodeError::unknown_name(name, SerdeError::unknown_field(name, known)).raise()
     }
 
     fn unknown_variant(name: &str, known: &'static [&'static str]) -> DecodeError {
-        DecodeError::unknown_name(name, SerdeError::unknown_variant(name, known))
+        DecodeError::unknown_name(name, SerdeError::unknown_variant(name, known)).raise()
     }
 
     fn invalid_type(stored: Unexpected<'_>, wanted: &dyn de::Expected) -> DecodeError {
@@ -152,7 +171,7 @@ impl de::Error for DecodeError {
             _ => Fault::Other,
         };
         let text = format!("invalid type: {stored}, expected {wanted}");
-        DecodeError { text, fault, would_misread }
+        DecodeError { text, fault, would_misread }.raise()
     }
 
     fn invalid_value(stored: Unexpected<'_>, wanted: &dyn de::Expected) -> DecodeError {
@@ -164,11 +183,12 @@ impl de::Error for DecodeError {
             fault: if is_too_wide { Fault::IntegerTooWide } else { Fault::Other },
             would_misread: true,
         }
+        .raise()
     }
 
     fn missing_field(name: &'static str) -> DecodeError {
         let fault = Fault::MissingField(name);
-        DecodeError { fault, ..DecodeError::new(SerdeError::missing_field(name)) }
+        DecodeError { fault, ..DecodeError::new(SerdeError::missing_field(name)) }.raise()
     }
 }
 

@@ -12,14 +12,18 @@
 
 mod adapter;
 mod defaults;
+mod dropped;
 mod error;
 mod hasher;
+mod ignored;
 mod json;
 mod outline;
+mod probe;
 mod reader;
 mod scanner;
 mod schema;
 mod stack;
+mod survey;
 #[cfg(test)]
 mod tests;
 mod tracer;
@@ -27,11 +31,14 @@ mod verdicts;
 
 pub(super) use adapter::read_json;
 pub use defaults::{DecodeWithout, decode_without};
+pub use dropped::{Reencode, reencode};
 pub(super) use error::DecodeError;
+pub use ignored::IgnoredFields;
 pub use json::to_json;
 pub use scanner::{NamedFormat, check_unchanged};
 pub(super) use stack::VALUE_STACK_BYTES;
 
+use dropped::Decoder;
 use outline::check_variants;
 use parking_lot::RwLock;
 use postcard::de_flavors::Slice;
@@ -75,6 +82,22 @@ pub(super) fn decode_exactly<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Dec
     take(bytes, StackLimit::NONE).map(|(value, _)| value)
 }
 
+/// Decodes JSON, unless the type would drop a field that is not null, zero, false or empty.
+pub(super) fn read_json_exactly<T: Serialize + DeserializeOwned>(
+    json: &[u8],
+) -> Result<T, DecodeError> {
+    read_json_with(json, reencode)
+}
+
+/// Like [`read_json_exactly`], for a type that may lack `Serialize`.
+pub(super) fn read_json_with<T: DeserializeOwned>(
+    json: &[u8],
+    reencode: Reencode<T>,
+) -> Result<T, DecodeError> {
+    let decoder = Decoder { format: NamedFormat::Json, read: adapter::from_json, reencode };
+    decoder.decode(json, &|_| true)
+}
+
 thread_local! {
     /// The cause of the failure of [`decode_nested`]. The outer error keeps at most its text.
     static NESTED_ERROR: Cell<Option<DecodeError>> = const { Cell::new(None) };
@@ -88,10 +111,10 @@ pub(super) fn decode_nested<T: DeserializeOwned, E: serde::de::Error>(
 }
 
 /// Like [`decode_nested`], for a message of a topic.
-pub(super) fn decode_nested_json<T: DeserializeOwned, E: serde::de::Error>(
+pub(super) fn decode_nested_json<T: Serialize + DeserializeOwned, E: serde::de::Error>(
     json: &[u8],
 ) -> Result<T, E> {
-    read_json(json).map_err(nested_error)
+    read_json_exactly(json).map_err(nested_error)
 }
 
 fn nested_error<E: serde::de::Error>(why: DecodeError) -> E {
@@ -255,14 +278,21 @@ fn positional<T: Serialize + ?Sized>(value: &T) -> Option<Vec<u8>> {
 }
 
 fn named<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, String> {
-    let mut named = MARKER.to_vec();
-    let mut output = rmp_serde::Serializer::new(&mut named).with_struct_map().with_human_readable();
-    value.serialize(&mut output).map_err(|why| why.to_string())?;
+    let mut named = message_pack_after(MARKER.to_vec(), value)?;
     if has_schema(&named) {
         // The value's own bytes end like a schema.
         named.push(0);
     }
     Ok(named)
+}
+
+fn message_pack_after<T: Serialize + ?Sized>(
+    mut bytes: Vec<u8>,
+    value: &T,
+) -> Result<Vec<u8>, String> {
+    let mut output = rmp_serde::Serializer::new(&mut bytes).with_struct_map().with_human_readable();
+    value.serialize(&mut output).map_err(|why| why.to_string())?;
+    Ok(bytes)
 }
 
 /// Returns a value's encoding, unless that has changed the value.

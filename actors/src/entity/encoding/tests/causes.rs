@@ -40,10 +40,10 @@ fn lacks<Old: DeserializeOwned + Debug>(value: impl Serialize + DeserializeOwned
     }
 }
 
-fn cause_in_topic<M: DeserializeOwned + Debug>(json: &str) -> RefusalCause {
+fn cause_in_topic<M: Serialize + DeserializeOwned + Debug>(json: &str) -> RefusalCause {
     let published = postcard::to_vec(&(Ok::<_, ()>(json), "", "", 1_u64)).unwrap();
     let cause = decode_exactly::<Published<M>>(&published).unwrap_err().cause(Message);
-    assert_eq!(read_json::<M>(json.as_bytes()).unwrap_err().cause(Message), cause);
+    assert_eq!(read_json_exactly::<M>(json.as_bytes()).unwrap_err().cause(Message), cause);
     cause
 }
 
@@ -143,7 +143,7 @@ fn garbage_needs_no_other_program() {
         assert_eq!(cause_in_topic::<Cart<u8>>(&json), UNDECODABLE, "{json}");
         assert_eq!(cause_in_topic::<Buffered<u8>>(&json), UNDECODABLE, "{json}");
     }
-    for json in ["{}", r#"{"cupon": 1}"#, "null", "[1, 2]"] {
+    for json in ["{}", "null", "[1, 2]"] {
         assert_eq!(cause_in_topic::<Cart<u8>>(json), UNDECODABLE, "{json}");
     }
 }

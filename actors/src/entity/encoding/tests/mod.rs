@@ -106,6 +106,7 @@ macro_rules! types {
 
 mod causes;
 mod digests;
+mod dropped;
 
 types! {
     enum OldRole { Guest, Banned }
