@@ -145,8 +145,8 @@ pub use simpledynamo_actors::entity::workflow::{
     Run, RunOutput, RunStatus, Signal, Step, Workflow, WorkflowCx, WorkflowError, WorkflowErrorKind,
 };
 pub use simpledynamo_actors::entity::{
-    Answer, Cx, DryRuns, Entity, Handle, Job, JobAnswer, JobFailure, JobFailureKind, JobId, Loaded,
-    Look, Published, Rows, SelfRestart, Table, TableKey, Topic, TopicGap, Unloaded,
+    Answer, Cx, DryRuns, Entity, Handle, IgnoredFields, Job, JobAnswer, JobFailure, JobFailureKind,
+    JobId, Loaded, Look, Published, Rows, SelfRestart, Table, TableKey, Topic, TopicGap, Unloaded,
 };
 #[doc(hidden)]
 pub use simpledynamo_config::{self as config, common, tls};

@@ -21,6 +21,7 @@ pub use simpledynamo_protocol::message::{RemoteCall, RemoteErrorKind, RemoteRepl
 pub use {
     crate::api::remote::{ReadViaDeserialize, ReadViaNothing, RemoteHandler, ReplyType, read_back},
     actix::Message as ActixMessage,
+    simpledynamo_actors::entity::{Reencode, reencode},
 };
 
 /// Declares the messages that an actix actor accepts as a [remote actor](crate::remote).
@@ -40,6 +41,12 @@ macro_rules! remote_actor {
             const MESSAGE: &'static str = [$($wire,)? stringify!($message)][0];
             const READ_BACK: fn(&[u8]) -> ::std::option::Option<$message> =
                 $crate::remote::read_back::<$message>;
+            const REENCODE: $crate::remote::Reencode<$message> = $crate::entity!(@reencode $message);
+
+            fn reencode_reply()
+            -> $crate::remote::Reencode<<$message as $crate::remote::ActixMessage>::Result> {
+                $crate::remote::reencode
+            }
 
             fn read_reply(
                 bytes: &[u8],

@@ -2,7 +2,7 @@
 
 use super::{Failed, Ring, replies::of_write, tells::Tell};
 use bytes::Bytes;
-use serde::de::DeserializeOwned;
+use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_data::entity;
 use simpledynamo_protocol::{command::Reply, record::Key};
 use std::{marker::PhantomData, time::Duration};
@@ -42,7 +42,7 @@ pub trait EntityCalls {
     fn decode(replies: &[Bytes]) -> Option<Self::Replies>;
 }
 
-impl<R: DeserializeOwned> EntityCalls for Vec<EntityCall<R>> {
+impl<R: Serialize + DeserializeOwned> EntityCalls for Vec<EntityCall<R>> {
     type Replies = Vec<R>;
 
     fn into_calls(self) -> Vec<UntypedCall> {
@@ -56,7 +56,7 @@ impl<R: DeserializeOwned> EntityCalls for Vec<EntityCall<R>> {
 
 macro_rules! tuple_of_calls {
     ($($reply:ident $index:tt),+) => {
-        impl<$($reply: DeserializeOwned),+> EntityCalls for ($(EntityCall<$reply>,)+) {
+        impl<$($reply: Serialize + DeserializeOwned),+> EntityCalls for ($(EntityCall<$reply>,)+) {
             type Replies = ($($reply,)+);
 
             fn into_calls(self) -> Vec<UntypedCall> {

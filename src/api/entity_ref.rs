@@ -92,7 +92,7 @@ impl<E: Entity> EntityRef<E> {
         self.execute(entity::look::<E, M>(&self.name, &message)?).await
     }
 
-    async fn execute<R: DeserializeOwned>(
+    async fn execute<R: Serialize + DeserializeOwned>(
         &self,
         (key, command): (Key, Command),
     ) -> Result<R, Failed> {

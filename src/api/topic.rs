@@ -9,7 +9,7 @@ use super::{
 };
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
-use simpledynamo_actors::entity::Topic;
+use simpledynamo_actors::entity::{Topic, exact_json};
 use simpledynamo_data::{
     common::failure::FailureKind,
     entity::topics::{self, TopicPage},
@@ -115,13 +115,10 @@ impl<M: Serialize + DeserializeOwned> Subscription<M> {
                 if position - 1 > self.position {
                     return Err(self.skip_to(position - 1));
                 }
-                let message = serde_json::from_slice(json).map(|message| (position, message));
+                let message = exact_json(json).map(|message| (position, message));
                 self.buffer.pop_front();
                 self.position = position;
-                return message.map_err(|why| SubscriptionError::Undecodable {
-                    position,
-                    why: why.to_string(),
-                });
+                return message.map_err(|why| SubscriptionError::Undecodable { position, why });
             }
             if self.last == Some(self.position) {
                 self.await_change().await;
@@ -189,7 +186,8 @@ pub enum SubscriptionError {
         /// The position of the last one.
         last: u64,
     },
-    /// A message does not have the topic's type. The next call continues after it.
+    /// A message does not have the topic's type, or uses a field that the type lacks. The next call
+    /// continues after it.
     Undecodable {
         /// The message's position.
         position: u64,

@@ -25,6 +25,7 @@ use std::{
 };
 use support::{LocalNodes, runtime, until};
 
+mod added_fields;
 mod backlogs;
 mod deliveries;
 mod deploys;

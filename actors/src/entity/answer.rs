@@ -1,6 +1,9 @@
 //! Answers: the reply to an entity's ask, delivered to that entity as a message.
 
-use super::{Handle, encoding};
+use super::{
+    Handle,
+    encoding::{decode_nested, reencode},
+};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser::SerializeStruct};
 use simpledynamo_data::entity::{FailureKind, Refusal};
 
@@ -39,13 +42,13 @@ impl<E: Handle<M>, M> Answer<E, M> {
 }
 
 /// The runtime assembles an answer from the encoded message and the encoded reply.
-impl<'de, E: Handle<M>, M: de::DeserializeOwned> Deserialize<'de> for Answer<E, M> {
+impl<'de, E: Handle<M>, M: Serialize + de::DeserializeOwned> Deserialize<'de> for Answer<E, M> {
     fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Answer<E, M>, D::Error> {
         let (from, message, reply) =
             <(String, Vec<u8>, Result<Vec<u8>, String>)>::deserialize(input)?;
-        let message = encoding::decode_nested::<_, D::Error>(&message)?;
+        let message = decode_nested::<_, D::Error>(&message, reencode)?;
         let reply = match reply {
-            Ok(reply) => Ok(encoding::decode_nested::<_, D::Error>(&reply)?),
+            Ok(reply) => Ok(decode_nested::<_, D::Error>(&reply, reencode)?),
             Err(why) => Err(why),
         };
         Ok(Answer { from, message, reply })

@@ -7,7 +7,10 @@
 use super::{
     Cx, Entity, Handle, Look, Takes,
     catch_panic::catch_panic,
-    encoding::{self, DecodeError, check_decoding, decode_exactly, decode_without},
+    encoding::{
+        self, DecodeError, Reencode, check_decoding, decode_with, decode_without, no_reencode,
+        reencode,
+    },
     supervision::supervise,
     table::TableRun,
 };
@@ -67,30 +70,41 @@ impl<E, M> ViaNothing<E, M> for Tied<E, M> {}
 
 type Show = fn(&[u8], BodyForm) -> Option<String>;
 
-pub trait ShowViaSerialize {
+/// Selected for a message that implements `Serialize`.
+pub trait ShowViaSerialize<M> {
     fn show_body(&self) -> Show;
+    fn reencode(&self) -> Reencode<M>;
 }
 
 /// Selected for a message that only other programs send.
-pub trait ShowViaNothing {
+pub trait ShowViaNothing<M> {
     fn show_body(&self) -> Show {
         |_, _| None
     }
-}
 
-impl<E, M: Serialize + DeserializeOwned> ShowViaSerialize for &Tied<E, M> {
-    fn show_body(&self) -> Show {
-        show::<M>
+    fn reencode(&self) -> Reencode<M> {
+        no_reencode
     }
 }
 
-impl<E, M> ShowViaNothing for Tied<E, M> {}
+impl<E, M: Serialize + DeserializeOwned> ShowViaSerialize<M> for &Tied<E, M> {
+    fn show_body(&self) -> Show {
+        show::<M>
+    }
+
+    fn reencode(&self) -> Reencode<M> {
+        reencode
+    }
+}
+
+impl<E, M> ShowViaNothing<M> for Tied<E, M> {}
 
 fn show<T: Serialize + DeserializeOwned>(bytes: &[u8], form: BodyForm) -> Option<String> {
     match form {
         BodyForm::Json => String::from_utf8(bytes.to_vec()).ok(),
         BodyForm::Binary => {
-            catch_panic(|| serde_json::to_string(&decode_exactly::<T>(bytes).ok()?).ok()).ok()?
+            catch_panic(|| serde_json::to_string(&decode_with::<T>(bytes, reencode).ok()?).ok())
+                .ok()?
         }
     }
 }
@@ -154,7 +168,7 @@ pub(super) fn read<E: Entity>(stored: Option<(u64, &[u8])>) -> Result<E, DecodeE
         let migrated = (version < E::VERSION).then(|| E::from_older(version, bytes)).flatten();
         return migrated.ok_or_else(|| DecodeError::new(failure()));
     }
-    decode_exactly(bytes).map_err(|why| {
+    decode_with(bytes, reencode).map_err(|why| {
         let advice = "undo the edit of the type, or raise its version and add a migration";
         let is_newer = matches!(why.cause(HandlerInput::State), RefusalCause::UnknownName { .. });
         let rollback = if is_newer { "; after a rollback, start the newer program" } else { "" };
@@ -178,20 +192,17 @@ pub fn shown<E: Entity>(version: u64, state: &[u8]) -> Option<String> {
     catch_panic(|| serde_json::to_string_pretty(&read)).ok()?.ok()
 }
 
-fn message<E: Entity, M: DeserializeOwned>(
-    handling: &Handling<'_>,
-    name: &str,
-) -> Result<M, HandlingError> {
+fn message<E: Takes<M>, M: DeserializeOwned>(handling: &Handling<'_>) -> Result<M, HandlingError> {
     let wrong = |why: DecodeError| {
-        let text = format!("the message {name} cannot be decoded: {why}");
+        let text = format!("the message {} cannot be decoded: {why}", E::MESSAGE);
         undecodable::<E>(handling, HandlerInput::Message, &DecodeError { text, ..why })
     };
     match handling.form {
-        BodyForm::Binary => decode_exactly(handling.body).map_err(wrong),
+        BodyForm::Binary => decode_with(handling.body, E::REENCODE).map_err(wrong),
         BodyForm::Json => {
             // A message without fields needs no body.
             let body = if handling.body.is_empty() { b"null" } else { handling.body };
-            encoding::read_json(body).map_err(wrong)
+            encoding::read_json_with(body, E::REENCODE).map_err(wrong)
         }
     }
 }
@@ -226,8 +237,7 @@ fn run<E: Takes<M>, M: DeserializeOwned>(
     work: impl FnOnce(E, M, &TableRun) -> Result<Handled, HandlingError>,
 ) -> Result<Handled, HandlingError> {
     let tables = TableRun::new(handling.rows);
-    let result =
-        catch_panic(|| work(state(handling)?, message::<E, M>(handling, E::MESSAGE)?, &tables));
+    let result = catch_panic(|| work(state(handling)?, message::<E, M>(handling)?, &tables));
     let rows = tables.finish().map_err(HandlingError::NeedsRows)?;
     let rows = rows.map_err(|refusal| refused_for::<E>(handling, refusal))?;
     let panicked = |panic| (format!("{} {panic}", E::MESSAGE), RefusalCause::Panic);

@@ -169,7 +169,9 @@ impl<'de, O: DeserializeOwned> Deserialize<'de> for JobAnswer<O> {
     fn deserialize<D: Deserializer<'de>>(input: D) -> Result<JobAnswer<O>, D::Error> {
         let JobAnswer { id, result } = EncodedJobAnswer::deserialize(input)?.0;
         let result = match result {
-            Ok(result) => Ok(encoding::decode_nested::<_, D::Error>(&result)?),
+            Ok(result) => {
+                Ok(encoding::decode_nested::<_, D::Error>(&result, encoding::no_reencode)?)
+            }
             Err(failure) => Err(failure),
         };
         Ok(JobAnswer { id, result })

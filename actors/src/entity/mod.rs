@@ -71,7 +71,8 @@ pub use catch_panic::is_handling;
 pub use context::Cx;
 #[doc(hidden)]
 pub use encoding::{
-    DecodeWithout, NamedFormat, Reencode, check_unchanged, decode_without, reencode, to_json,
+    DecodeWithout, NamedFormat, Reencode, check_unchanged, decode_without, no_reencode,
+    read_message_pack_exactly, reencode, to_json,
 };
 pub use encoding::{IgnoredFields, check_decoding, decode, register_job};
 #[doc(hidden)]
@@ -132,6 +133,8 @@ pub trait Takes<M>: Entity {
     const CHECK_DECODING: fn(&[u8]) -> Result<bool, String> = |_| Ok(true);
     #[doc(hidden)]
     const DECODE_WITHOUT: DecodeWithout<M> = |_, _, _| None;
+    #[doc(hidden)]
+    const REENCODE: Reencode<M> = no_reencode;
 }
 
 /// The handler of a message that may change the entity's state. Implement `handle`, or else
@@ -273,7 +276,7 @@ pub fn state<E: Entity>(snapshot: &EntitySnapshot) -> Result<E, String> {
 /// # Errors
 /// If the bytes are not a `J`.
 pub fn job<J: DeserializeOwned>(job: &[u8]) -> Result<J, String> {
-    encoding::decode_exactly(job).map_err(|why| why.text)
+    encoding::decode_job(job).map_err(|why| why.text)
 }
 
 /// Decodes the reply to a message. Like [`decode`], it falls back to the positions of fields.
@@ -288,6 +291,18 @@ pub fn reply<R: DeserializeOwned>(bytes: &Value) -> Result<R, String> {
 #[doc(hidden)]
 pub fn exact_reply<R: DeserializeOwned>(bytes: &[u8]) -> Result<R, String> {
     encoding::decode_exactly(bytes).map_err(|why| why.text)
+}
+
+/// Like [`exact_reply`]. `Serialize` makes it faster if serde buffers the reply.
+#[doc(hidden)]
+pub fn exact_value<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    encoding::decode_with(bytes, reencode).map_err(|why| why.text)
+}
+
+/// Decodes a message of a topic, unless the type would drop a field that it uses.
+#[doc(hidden)]
+pub fn exact_json<M: Serialize + DeserializeOwned>(json: &[u8]) -> Result<M, String> {
+    encoding::read_json_exactly(json).map_err(|why| why.text)
 }
 
 /// Declares an entity type and the messages that it accepts.
@@ -309,7 +324,7 @@ macro_rules! entity {
 
             fn entity_type() -> $crate::entity::EntityType {
                 #[allow(unused_imports, reason = "a type may implement only `Handle` or only `Look`")]
-                use $crate::entity::{ShowViaNothing, ShowViaSerialize, ViaHandle, ViaLook, ViaNothing};
+                use $crate::entity::{ViaHandle, ViaLook, ViaNothing, ShowViaNothing, ShowViaSerialize};
                 $crate::entity::EntityType {
                     name: $name,
                     version: <$entity as $crate::entity::Entity>::VERSION,
@@ -335,7 +350,15 @@ macro_rules! entity {
                 $crate::entity::check_decoding::<$message>;
             const DECODE_WITHOUT: $crate::entity::DecodeWithout<$message> =
                 $crate::entity::decode_without::<$message>;
+            const REENCODE: $crate::entity::Reencode<$message> = $crate::entity!(@reencode $message);
         })+
+    };
+    (@reencode $message:ty) => {
+        |message, format| {
+            #[allow(unused_imports, reason = "only one of the traits applies")]
+            use $crate::entity::{ShowViaNothing as _, ShowViaSerialize as _};
+            (&&$crate::entity::Tied::<(), $message>::NEW).reencode()(message, format)
+        }
     };
     (@first $first:expr $(, $other:expr)*) => { $first };
 }

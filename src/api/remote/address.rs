@@ -9,7 +9,10 @@ use super::{
 use crate::api::Ring;
 use actix::Message;
 use serde::{Serialize, de::DeserializeOwned};
-use simpledynamo_actors::messages::{CallReceivers, OutgoingCall, RemoteRequest, RemoteResult};
+use simpledynamo_actors::{
+    entity::Reencode,
+    messages::{CallReceivers, OutgoingCall, RemoteRequest, RemoteResult},
+};
 use simpledynamo_protocol::{message::RemoteErrorKind, record::Key, ring::NodeId};
 use std::{collections::BTreeMap, marker::PhantomData, time::Duration};
 use tokio::sync::oneshot;
@@ -83,7 +86,8 @@ impl<A> RemoteAddr<A> {
         let (reply, result) = oneshot::channel();
         let receivers = CallReceivers::One(NodeId(node), Some(reply));
         let target = self.sender.send(&MessageType::of::<A>(), &message, receivers);
-        async move { await_reply(target?, Destination::Node(node), result).await }
+        let reencode = A::reencode_reply();
+        async move { await_reply(target?, Destination::Node(node), result, reencode).await }
     }
 
     /// Sends a message that gets no reply. `Ok` does not mean that it arrives.
@@ -123,6 +127,7 @@ impl<A> MulticastAddr<A> {
         let (reply, results) = oneshot::channel();
         let target =
             self.sender.send(&MessageType::of::<A>(), &message, CallReceivers::All(Some(reply)));
+        let reencode = A::reencode_reply();
         async move {
             let target = target?;
             let Ok(results) = results.await else {
@@ -136,7 +141,7 @@ impl<A> MulticastAddr<A> {
             for (NodeId(node), result) in results {
                 replies.insert(
                     node,
-                    await_reply(target.clone(), Destination::Node(node), result).await,
+                    await_reply(target.clone(), Destination::Node(node), result, reencode).await,
                 );
             }
             Ok(replies)
@@ -223,8 +228,9 @@ pub(super) async fn await_reply<R: DeserializeOwned>(
     target: Key,
     to: Destination,
     result: oneshot::Receiver<RemoteResult>,
+    reencode: Reencode<R>,
 ) -> Result<R, RemoteError> {
     let body = result.await.unwrap_or(Err(RemoteErrorKind::Interrupted));
-    body.and_then(|body| encoding::decode(&body).map_err(RemoteErrorKind::ReplyFailed))
+    body.and_then(|body| encoding::decode(&body, reencode).map_err(RemoteErrorKind::ReplyFailed))
         .map_err(|kind| RemoteError { kind, target, to })
 }

@@ -3,7 +3,9 @@
 
 use super::Accepts;
 use serde::{Serialize, de::DeserializeOwned};
-use simpledynamo_actors::entity::{NamedFormat, check_unchanged};
+use simpledynamo_actors::entity::{
+    NamedFormat, Reencode, check_unchanged, read_message_pack_exactly,
+};
 use simpledynamo_protocol::record::{Key, Value};
 use std::{cell::Cell, io, marker::PhantomData};
 
@@ -71,7 +73,9 @@ pub(super) type ReadBack<T> = fn(&[u8]) -> Option<T>;
 /// Decodes a message at its sender, which checks that it is unchanged.
 #[must_use]
 pub fn read_back<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    decode(bytes).ok()
+    let mut input = rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
+    input.set_max_depth(DEPTH_MAX);
+    T::deserialize(&mut input).ok()
 }
 
 /// The type of a reply, which need not implement `Deserialize` if no caller awaits it. The macro
@@ -120,10 +124,12 @@ fn serialize(value: &impl Serialize) -> Result<Value, String> {
     })
 }
 
-pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    let mut input = rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
-    input.set_max_depth(DEPTH_MAX);
-    T::deserialize(&mut input).map_err(|error| shortened(&error))
+/// Fails if the type would drop a field that the value uses.
+pub(super) fn decode<T: DeserializeOwned>(
+    bytes: &[u8],
+    reencode: Reencode<T>,
+) -> Result<T, String> {
+    read_message_pack_exactly::<T, DEPTH_MAX>(bytes, reencode).map_err(|why| shortened(&why))
 }
 
 fn shortened(error: &dyn ToString) -> String {
@@ -134,24 +140,25 @@ fn shortened(error: &dyn ToString) -> String {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+    use simpledynamo_actors::entity::reencode;
 
     proptest! {
         #[test]
         fn values_survive_and_truncated_ones_are_refused(value: (i64, Option<String>, Vec<u8>)) {
             let bytes = encode(&value, read_back).unwrap();
-            prop_assert!(decode::<serde_json::Value>(&bytes[..bytes.len() - 1]).is_err());
-            prop_assert_eq!(decode(&bytes), Ok(value));
+            prop_assert!(decode::<serde_json::Value>(&bytes[..bytes.len() - 1], reencode).is_err());
+            prop_assert_eq!(decode(&bytes, reencode), Ok(value));
         }
 
         #[test]
         fn garbage_never_panics(bytes: Vec<u8>) {
-            let _ = decode::<serde_json::Value>(&bytes);
+            let _ = decode::<serde_json::Value>(&bytes, reencode);
         }
     }
 
     #[test]
     fn deep_nesting_is_refused() {
-        let why = decode::<serde_json::Value>(&vec![0x91; BYTES_MAX]).unwrap_err();
+        let why = decode::<serde_json::Value>(&vec![0x91; BYTES_MAX], reencode).unwrap_err();
         assert!(why.contains("depth"), "{why}");
     }
 }

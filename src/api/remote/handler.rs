@@ -48,7 +48,7 @@ where
 {
     let Some(incoming) = &responder.incoming else { return false };
     let _span = SpanGuard::enter(incoming.span_id);
-    let message = match encoding::decode::<M>(&incoming.call.body) {
+    let message = match encoding::decode::<M>(&incoming.call.body, A::REENCODE) {
         Ok(message) => message,
         Err(why) => {
             responder.send(Err(RemoteErrorKind::InvalidMessage(why)));

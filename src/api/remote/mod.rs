@@ -23,6 +23,7 @@ pub use singleton::SingletonAddr;
 pub(crate) use singleton::{SingletonRequest, Singletons};
 
 use actix::{Actor, Context};
+use simpledynamo_actors::entity::{Reencode, no_reencode};
 use std::{any::Any, sync::Arc};
 
 /// Shows a simulation an actor's name and state, or `None` at the end of an instance.
@@ -50,6 +51,17 @@ pub trait Accepts<M>: RemoteActor {
     const MESSAGE: &'static str;
     #[doc(hidden)]
     const READ_BACK: fn(&[u8]) -> Option<M> = |_| None;
+    #[doc(hidden)]
+    const REENCODE: Reencode<M> = no_reencode;
+
+    #[doc(hidden)]
+    #[must_use]
+    fn reencode_reply() -> Reencode<M::Result>
+    where
+        M: actix::Message,
+    {
+        no_reencode
+    }
 
     #[doc(hidden)]
     #[must_use]

@@ -7,7 +7,15 @@
 //! depends only on the type and the schema, and is cached. That excludes a type that is read
 //! through another one, as with `#[serde(from)]`, which can compute a field from the others.
 
-use super::{MARKER, StackLimit, adapter, reader, schema, tracer::Trace, verdicts::Question};
+use super::{
+    MARKER, StackLimit, adapter,
+    dropped::is_permutation,
+    reader,
+    scanner::NamedParts,
+    schema::{self, Field},
+    tracer::Trace,
+    verdicts::Question,
+};
 use serde::{Serialize, de::DeserializeOwned};
 use std::any::type_name;
 
@@ -70,6 +78,48 @@ pub(super) fn list<T: Serialize>(bytes: &mut Vec<u8>, trace: &Trace, decode: Dec
     if schema::append(&mut listed, &trace.shapes, &defaults).is_some() {
         *bytes = listed;
     }
+}
+
+/// Returns the sorted list for a `value` in MessagePack.
+pub(super) fn of_named<'a, T: Serialize>(
+    value: &[u8],
+    parts: &'a NamedParts,
+    decode: DecodeWithout<T>,
+) -> Vec<Field<'a>> {
+    let is_same_without = |name: &str| {
+        // Omission does not reach a field that serde buffers, but a new name does.
+        let unknown = "?".repeat(name.len());
+        let renamed = with_renamed_strings(value, name, &unknown)?;
+        let again = super::named(&decode(&renamed, 0, &unknown)?).ok()?;
+        Some(is_permutation(&again, value))
+    };
+    let is_default = |name: &&String| {
+        let question = Question::new(("named default", decode as usize, parts.shape, name));
+        question.answer(|| is_same_without(name) == Some(true))
+    };
+    let tried = parts.zero_fields.iter().rev().take(tries_max(value.len()));
+    let mut defaults = Vec::from_iter(tried.filter(is_default).map(|name| (0, name.as_str())));
+    defaults.sort_unstable();
+    defaults
+}
+
+/// Replaces a string in MessagePack by another of its length. A match in other data changes the
+/// value, and so only keeps a field from being listed.
+fn with_renamed_strings(value: &[u8], old: &str, new: &str) -> Option<Vec<u8>> {
+    let old = rmp_serde::to_vec(old).ok()?;
+    let new = rmp_serde::to_vec(new).ok()?;
+    let mut renamed = Vec::with_capacity(value.len());
+    let mut rest = value;
+    while let Some((byte, after_byte)) = rest.split_first() {
+        if let Some(after_name) = rest.strip_prefix(old.as_slice()) {
+            renamed.extend_from_slice(&new);
+            rest = after_name;
+        } else {
+            renamed.push(*byte);
+            rest = after_byte;
+        }
+    }
+    Some(renamed)
 }
 
 /// Any other value in place of zeros raises the sum, and another order of a hash map does not.

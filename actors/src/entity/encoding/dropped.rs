@@ -7,6 +7,9 @@
 //! An alias, `skip_serializing` and `skip_serializing_if` also make suspects, and so does every
 //! buffered field of a type without `Serialize`. Each suspect is therefore confirmed by decoding the
 //! value with a [probe](super::probe) in its place.
+//!
+//! A field that the type itself writes without reading it, as with `skip_deserializing`, is not
+//! unknown to the type, and may be dropped.
 
 use super::{
     DecodeError, NamedFormat,
@@ -35,6 +38,12 @@ pub fn reencode<T: Serialize>(value: &T, format: NamedFormat) -> Option<Vec<u8>>
     }
 }
 
+/// The [`Reencode`] of a type that may lack `Serialize`.
+#[must_use]
+pub fn no_reencode<T>(_: &T, _: NamedFormat) -> Option<Vec<u8>> {
+    None
+}
+
 pub(super) struct Decoder<T> {
     pub(super) format: NamedFormat,
     pub(super) read: Read<T>,
@@ -42,7 +51,9 @@ pub(super) struct Decoder<T> {
 }
 
 /// The result of a decoding with a survey.
+#[derive(Default)]
 struct Pass<'de> {
+    bytes: &'de [u8],
     entries: Vec<Entry<'de>>,
     /// The number of errors that the type has raised and discarded. `None` if it has failed.
     discarded_errors: Option<u64>,
@@ -64,12 +75,11 @@ impl<T> Decoder<T> {
             }
             Err(why) => return Err(why),
         };
-        let written =
-            if notes.has_buffered() { (self.reencode)(&value, self.format) } else { None };
-        let may_have_dropped = notes.has_ignored()
-            || (notes.has_buffered()
-                && !written.as_ref().is_some_and(|it| is_permutation(it, bytes)));
-        if !may_have_dropped {
+        if !notes.has_ignored() && !notes.has_buffered() {
+            return Ok(value);
+        }
+        let written = (self.reencode)(&value, self.format);
+        if written.as_ref().is_some_and(|written| is_permutation(written, bytes)) {
             return Ok(value);
         }
         let pass: &Surveyor<'_> = &|bytes, probed| self.pass(bytes, probed);
@@ -93,7 +103,32 @@ impl<T> Decoder<T> {
         let notes = Notes::new(self.format).with_survey(Survey::new(probed));
         let before = error::raised();
         let discarded_errors = (self.read)(bytes, &notes).ok().map(|_| error::raised() - before);
-        Pass { entries: notes.into_survey().entries, discarded_errors }
+        Pass { bytes, entries: notes.into_survey().entries, discarded_errors }
+    }
+}
+
+impl Pass<'_> {
+    /// Whether the type drops the entry at `index`.
+    fn drops(&self, index: usize, pass: &Surveyor<'_>) -> bool {
+        match self.entries.get(index).map(|entry| entry.request) {
+            None | Some(Request::Typed) => false,
+            Some(Request::Ignored) => true,
+            // In an untagged enum, a probe may only select a later variant, after one more error.
+            Some(Request::Buffered) => {
+                pass(self.bytes, Some(index)).discarded_errors == self.discarded_errors
+            }
+        }
+    }
+
+    /// The index of an entry for each hash of a [`Path`](super::survey::Path).
+    fn indexes(&self) -> BTreeMap<u64, usize> {
+        let paths = self.entries.iter().map(|entry| [entry.path.keys, entry.path.exact]);
+        paths.zip(0..).flat_map(|(hashes, index)| hashes.map(|hash| (hash, index))).collect()
+    }
+
+    /// The entry at `index`, and those that enclose it.
+    fn ancestors(&self, index: usize) -> impl Iterator<Item = &Entry<'_>> {
+        std::iter::successors(self.entries.get(index), |entry| self.entries.get(entry.parent?))
     }
 }
 
@@ -101,7 +136,7 @@ impl<T> Decoder<T> {
 type Surveyor<'a> = dyn for<'de> Fn(&'de [u8], Option<usize>) -> Pass<'de> + 'a;
 
 /// Whether two encodings have the same bytes in any order, as those of one hash map do.
-fn is_permutation(one: &[u8], other: &[u8]) -> bool {
+pub(super) fn is_permutation(one: &[u8], other: &[u8]) -> bool {
     let histogram = |bytes: &[u8]| {
         let mut counts = [0_usize; 256];
         for byte in bytes {
@@ -121,31 +156,44 @@ fn dropped_field(
     has_zero_default: &dyn Fn(&str) -> bool,
 ) -> Option<String> {
     let (input, discarded) = ignored::discarded_strings(|| pass(bytes, None));
-    let mut buffered = Vec::new();
-    for (index, entry) in input.entries.iter().enumerate() {
+    let is_candidate = |entry: &Entry<'_>| {
         let is_unused = entry.contents == 0 && has_zero_default(&entry.name);
-        if is_unused || discarded.contains(&entry.name.as_ptr().addr()) {
-            continue;
-        }
-        match entry.request {
-            Request::Typed => {}
-            Request::Buffered => buffered.push(index),
-            Request::Ignored => return Some(entry.name.to_string()),
-        }
-    }
-    if buffered.is_empty() {
+        let is_declared = discarded.contains(&entry.name.as_ptr().addr());
+        entry.request != Request::Typed && !is_unused && !is_declared
+    };
+    if !input.entries.iter().any(is_candidate) {
         return None;
     }
-    let output = written.map(|written| pass(written, None).entries).unwrap_or_default();
-    // In an untagged enum, a probe may only select a later variant, which takes one more error.
-    let is_dropped = |index| pass(bytes, Some(index)).discarded_errors == input.discarded_errors;
-    let suspects = suspects(&input.entries, &buffered, &output);
-    let mut probed = suspects.iter().enumerate().take_while(|(count, suspect)| {
-        *count < defaults::tries_max(bytes.len())
-            || (suspect.rank == 0 && *count < PROBED_NAMES_MAX)
-    });
-    let (_, suspect) = probed.find(|(_, suspect)| is_dropped(suspect.index))?;
-    Some(input.entries.get(suspect.index)?.name.to_string())
+    let output = written.map(|written| pass(written, None)).unwrap_or_default();
+    let counterparts = output.indexes();
+    let mut write_only = BTreeSet::new();
+    let mut probes = 0;
+    for Suspect { rank, index, .. } in suspects(&input.entries, &is_candidate, &output.entries) {
+        let entry = input.entries.get(index)?;
+        if input.ancestors(index).any(|it| write_only.contains(&it.path.keys)) {
+            continue;
+        }
+        if entry.request == Request::Buffered {
+            let is_new_name = rank == 0 && probes < PROBED_NAMES_MAX;
+            if !is_new_name && probes >= defaults::tries_max(bytes.len()) {
+                continue;
+            }
+            probes += 1;
+        }
+        if !input.drops(index, pass) {
+            continue;
+        }
+        let is_write_only = |entry: &&Entry<'_>| {
+            let counterpart =
+                counterparts.get(&entry.path.exact).or_else(|| counterparts.get(&entry.path.keys));
+            counterpart.is_some_and(|index| output.drops(*index, pass))
+        };
+        match input.ancestors(index).find(is_write_only) {
+            Some(known) => write_only.insert(known.path.keys),
+            None => return Some(entry.name.to_string()),
+        };
+    }
+    None
 }
 
 /// The order is that of the probes.
@@ -159,8 +207,12 @@ struct Suspect {
     index: usize,
 }
 
-/// Returns those of the `buffered` entries of `input` that `output` may lack.
-fn suspects(input: &[Entry<'_>], buffered: &[usize], output: &[Entry<'_>]) -> Vec<Suspect> {
+/// Returns the candidates in `input` that `output` may lack.
+fn suspects(
+    input: &[Entry<'_>],
+    is_candidate: &dyn Fn(&Entry<'_>) -> bool,
+    output: &[Entry<'_>],
+) -> Vec<Suspect> {
     let mut losses = BTreeMap::<_, isize>::new();
     for (entries, change) in [(input, 1), (output, -1)] {
         for entry in entries {
@@ -170,8 +222,8 @@ fn suspects(input: &[Entry<'_>], buffered: &[usize], output: &[Entry<'_>]) -> Ve
     let kept = BTreeSet::from_iter(output.iter().map(|it| (it.path.exact, it.contents)));
     let mut ranks = BTreeMap::new();
     let mut suspects = Vec::new();
-    for &index in buffered {
-        let Some(Entry { name, path, contents, .. }) = input.get(index) else { continue };
+    for (index, entry) in input.iter().enumerate().filter(|(_, entry)| is_candidate(entry)) {
+        let Entry { name, path, contents, .. } = entry;
         let is_in_place = kept.contains(&(path.exact, *contents));
         let is_as_frequent = losses.get(&(path.keys, *contents)).is_some_and(|lost| *lost <= 0);
         if is_in_place && is_as_frequent {

@@ -1,9 +1,7 @@
 //! JSON for display: shows a stored value by its own names, without its Rust type.
 
 use super::{MARKER, reader, schema};
-use serde::de::{
-    DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor,
-};
+use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use std::fmt::{self, Write};
 
 const DEPTH_MAX: usize = 64;
@@ -115,21 +113,5 @@ impl<'de> Visitor<'de> for JsonWriter<'_> {
             self.write::<A::Error>(", ")?;
         }
         self.close('}')
-    }
-
-    fn visit_enum<A: EnumAccess<'de>>(mut self, input: A) -> Result<(), A::Error> {
-        let start = self.text.len();
-        self.write::<A::Error>('{')?;
-        let ((), variant) = input.variant_seed(self.part())?;
-        let name_end = self.text.len();
-        self.write::<A::Error>(": ")?;
-        variant.newtype_variant_seed(self.part())?;
-        if self.text.get(name_end..) == Some(": null") {
-            // A variant without contents is only its name.
-            self.text.truncate(name_end);
-            self.text.remove(start);
-            return Ok(());
-        }
-        self.write('}')
     }
 }

@@ -7,6 +7,8 @@
 //! Another version of its type may read a value, so it is followed by its [`schema`], and is read by
 //! names. Older versions, and migrations that call postcard, ignore those trailing bytes.
 //!
+//! A reader declines a value if it would [drop](dropped) a field that the value uses.
+//!
 //! Writing takes three passes over a value: a trace, the encoding, and a check that it can be read.
 //! MessagePack takes a fourth, which compares [outlines](outline). All other checks have [cached verdicts](verdicts).
 
@@ -31,7 +33,7 @@ mod verdicts;
 
 pub(super) use adapter::read_json;
 pub use defaults::{DecodeWithout, decode_without};
-pub use dropped::{Reencode, reencode};
+pub use dropped::{Reencode, no_reencode, reencode};
 pub(super) use error::DecodeError;
 pub use ignored::IgnoredFields;
 pub use json::to_json;
@@ -42,6 +44,8 @@ use dropped::Decoder;
 use outline::check_variants;
 use parking_lot::RwLock;
 use postcard::de_flavors::Slice;
+use scanner::NamedParts;
+use schema::Schema;
 use serde::{Serialize, de::DeserializeOwned};
 use stack::{LimitedInput, StackLimit, TOO_DEEP};
 use std::{any::type_name, cell::Cell, collections::BTreeMap};
@@ -65,21 +69,52 @@ pub(super) type DecodeCheck = fn(&[u8]) -> Result<bool, String>;
 /// # Errors
 /// If the bytes are not a `T`.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    decode_exactly(bytes).or_else(|why| {
-        match schema::split(bytes)
-            .filter(|(value, _)| !why.would_misread || value.starts_with(MARKER))
-        {
-            Some((value, _)) => take_without_schema(value, StackLimit::NONE)
-                .map(|(value, _)| value)
-                .map_err(|_| why.text),
-            None => Err(why.text),
-        }
+    let by_position = |value| take_without_schema(value, StackLimit::NONE).map(|(value, _)| value);
+    if bytes.starts_with(MARKER) {
+        return by_position(bytes).map_err(|why| why.text);
+    }
+    decode_exactly(bytes).or_else(|why| match schema::split(bytes) {
+        Some((value, _)) if !why.would_misread => by_position(value).map_err(|_| why.text),
+        _ => Err(why.text),
     })
 }
 
 /// Like [`decode`], but a value with a schema must match it.
 pub(super) fn decode_exactly<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    take(bytes, StackLimit::NONE).map(|(value, _)| value)
+    decode_with(bytes, no_reencode)
+}
+
+/// Like [`decode_exactly`]. With the type's [`reencode`], it is faster if serde buffers the value,
+/// and checks every field of a large one.
+pub(super) fn decode_with<T: DeserializeOwned>(
+    bytes: &[u8],
+    reencode: Reencode<T>,
+) -> Result<T, DecodeError> {
+    take(bytes, reencode, StackLimit::NONE).map(|(value, _)| value)
+}
+
+/// Like [`decode_exactly`]. An untyped job may have no schema, and then only its length shows that
+/// it has a further field.
+pub(super) fn decode_job<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+    let (job, rest) = take(bytes, no_reencode, StackLimit::NONE)?;
+    if rest.iter().any(|byte| *byte != 0) {
+        return Err(DecodeError::new("the value has more fields than the type"));
+    }
+    Ok(job)
+}
+
+/// Decodes the MessagePack of a remote call, unless the type would drop a field that is not null,
+/// zero, false or empty.
+///
+/// # Errors
+/// If the bytes are not a `T`, or nest more than `DEPTH_MAX` levels deep.
+pub fn read_message_pack_exactly<T: DeserializeOwned, const DEPTH_MAX: usize>(
+    bytes: &[u8],
+    reencode: Reencode<T>,
+) -> Result<T, String> {
+    let read = adapter::from_message_pack::<T, DEPTH_MAX>;
+    let decoder = Decoder { format: NamedFormat::MessagePack, read, reencode };
+    decoder.decode(bytes, &|_| true).map_err(|why| why.text)
 }
 
 /// Decodes JSON, unless the type would drop a field that is not null, zero, false or empty.
@@ -106,8 +141,9 @@ thread_local! {
 /// Decodes a value that is embedded in another one.
 pub(super) fn decode_nested<T: DeserializeOwned, E: serde::de::Error>(
     bytes: &[u8],
+    reencode: Reencode<T>,
 ) -> Result<T, E> {
-    decode_exactly(bytes).map_err(nested_error)
+    decode_with(bytes, reencode).map_err(nested_error)
 }
 
 /// Like [`decode_nested`], for a message of a topic.
@@ -125,40 +161,54 @@ fn nested_error<E: serde::de::Error>(why: DecodeError) -> E {
 
 #[doc(hidden)]
 pub fn check_decoding<T: DeserializeOwned>(bytes: &[u8]) -> Result<bool, String> {
-    take::<T>(bytes, StackLimit::for_writing()).map(|(_, is_all)| is_all).map_err(|why| why.text)
+    let taken = take::<T>(bytes, no_reencode, StackLimit::for_writing());
+    taken.map(|(_, rest)| rest.is_empty()).map_err(|why| why.text)
 }
 
 pub(super) fn has_schema(bytes: &[u8]) -> bool {
     schema::split(bytes).is_some()
 }
 
-fn take<T: DeserializeOwned>(bytes: &[u8], stack: StackLimit) -> Result<(T, bool), DecodeError> {
+/// Also returns the bytes that follow a value without a schema.
+fn take<T: DeserializeOwned>(
+    bytes: &[u8],
+    reencode: Reencode<T>,
+    stack: StackLimit,
+) -> Result<(T, &[u8]), DecodeError> {
     let Some((value, schema)) = schema::split(bytes) else {
         return take_without_schema(bytes, stack);
     };
     let Some(named) = value.strip_prefix(MARKER) else {
         NESTED_ERROR.take();
         let value = reader::read(value, schema, None, stack);
-        return Ok((value.map_err(|why| NESTED_ERROR.take().unwrap_or(why))?, true));
+        return Ok((value.map_err(|why| NESTED_ERROR.take().unwrap_or(why))?, &[]));
     };
+    if let Some(Schema { shapes, defaults, .. }) = Schema::parse(schema)
+        && !shapes.is_empty()
+    {
+        let read = adapter::from_message_pack::<T, NAMED_DEPTH_MAX>;
+        let decoder = Decoder { format: NamedFormat::MessagePack, read, reencode };
+        return Ok((decoder.decode(named, &|name| defaults.contains(&(0, name)))?, &[]));
+    }
+    // Release 0.7.0 has let a program remove a field that serde buffers.
     match adapter::read_message_pack(named, "", stack)? {
         (_, Some(field)) => Err(DecodeError::unknown("field", field)),
-        (value, None) => Ok((value, true)),
+        (value, None) => Ok((value, &[])),
     }
 }
 
 fn take_without_schema<T: DeserializeOwned>(
     bytes: &[u8],
     stack: StackLimit,
-) -> Result<(T, bool), DecodeError> {
+) -> Result<(T, &[u8]), DecodeError> {
     NESTED_ERROR.take();
     if let Some(named) = bytes.strip_prefix(MARKER) {
-        return adapter::read_message_pack(named, "", stack).map(|(value, _)| (value, true));
+        return Ok((adapter::read_message_pack(named, "", stack)?.0, &[]));
     }
     let mut input = postcard::Deserializer::from_flavor(LimitedInput(Slice::new(bytes), stack));
     let value = T::deserialize(&mut input);
     value
-        .and_then(|value| Ok((value, input.finalize()?.is_empty())))
+        .and_then(|value| Ok((value, input.finalize()?)))
         .map_err(|why| NESTED_ERROR.take().unwrap_or_else(|| DecodeError::by_position(&why)))
 }
 
@@ -213,10 +263,36 @@ pub(super) fn encode_with_defaults<T: Serialize>(
         None => encode_stored(value, check)?,
     };
     let mut bytes = unchanged(bytes, value, decode)?;
+    if bytes.starts_with(MARKER) {
+        let parts = scanner::parts_of_named(value, NAMED_DEPTH_MAX);
+        return Ok(with_named_schema(&bytes, parts.as_ref(), check, decode).unwrap_or(bytes));
+    }
     if let Some(trace) = trace {
         defaults::list(&mut bytes, &trace, decode);
     }
     Ok(bytes)
+}
+
+/// Replaces the empty schema of MessagePack by one that forbids dropping a used field. Returns `None`
+/// if the type writes a field that it does not read, and so could not read its own value.
+fn with_named_schema<T: Serialize>(
+    bytes: &[u8],
+    parts: Option<&NamedParts>,
+    check: DecodeCheck,
+    decode: DecodeWithout<T>,
+) -> Option<Vec<u8>> {
+    let (value, _) = schema::split(bytes)?;
+    let reads_all = || schema::named(value, &[]).is_some_and(|bytes| check(&bytes).is_ok());
+    let defaults = match parts {
+        Some(parts)
+            if Question::new(("reads all", check as usize, parts.shape)).answer(reads_all) =>
+        {
+            defaults::of_named(value, parts, decode)
+        }
+        None if reads_all() => Vec::new(),
+        _ => return None,
+    };
+    schema::named(value, &defaults)
 }
 
 /// Like [`encode_with_defaults`], for a message with an idempotency key. The schema ends with the
@@ -243,17 +319,18 @@ pub(super) fn encode_state<T: Serialize + DeserializeOwned>(
     if !old.is_some_and(|old| old.starts_with(MARKER)) {
         return general();
     }
-    let Some((parts, outlines)) = scanner::parts_of_named(state, NAMED_DEPTH_MAX) else {
+    let Some(parts) = scanner::parts_of_named(state, NAMED_DEPTH_MAX) else {
         return general();
     };
-    let question = Question::new(("named", check as usize, type_name::<T>(), parts));
+    let question = Question::new(("named", check as usize, parts.shape));
     if question.verdict() == Some(true)
         && let Ok(mut bytes) = named(state)
         && schema::append(&mut bytes, &[], &[]).is_some()
-        && let Ok((read, _)) = take::<T>(&bytes, StackLimit::for_writing())
-        && outline::sum(&read, NamedFormat::MessagePack) == Some(outlines)
+        && let Ok((read, _)) = take::<T>(&bytes, no_reencode, StackLimit::for_writing())
+        && outline::sum(&read, NamedFormat::MessagePack) == Some(parts.outlines)
     {
-        return Ok(bytes);
+        let named = with_named_schema(&bytes, Some(&parts), check, decode_without::<T>);
+        return Ok(named.unwrap_or(bytes));
     }
     general().inspect(|bytes| {
         question.decide(bytes.starts_with(MARKER));
@@ -365,10 +442,29 @@ pub fn register_job<J: DeserializeOwned>(name: &str) {
 /// may have a newer one, whose type need only match by position.
 pub(super) fn encode_job(name: &str, job: &impl Serialize) -> Result<Vec<u8>, String> {
     let path = std::any::type_name_of_val(job).trim_start_matches('&');
-    let check = JOB_CHECKS.read().get(name).and_then(|checks| {
-        checks.iter().find(|known| known.0 == path).or(checks.last()).map(|known| known.1)
-    });
-    let stored = check.and_then(|check| encode_stored(job, check).ok()).map(|(bytes, _)| bytes);
+    let function = JOB_CHECKS
+        .read()
+        .get(name)
+        .and_then(|checks| checks.iter().find(|known| known.0 == path).or(checks.last()).copied());
+    let stored = function.and_then(|(_, check)| encode_stored(job, check).ok());
+    let bytes = stored.map_or_else(|| encode(job, |_| Ok(true)), |(bytes, _)| Ok(bytes))?;
     // The function's type need not be the handler's, so the job cannot be read back.
-    unchanged(stored.map_or_else(|| encode(job, |_| Ok(true)), Ok)?, job, |_, _, _| None)
+    let bytes = unchanged(bytes, job, |_, _, _| None)?;
+    if !bytes.starts_with(MARKER) {
+        return Ok(bytes);
+    }
+    let value = schema::split(&bytes).map_or(&bytes[..], |(value, _)| value);
+    let named = schema::named(value, &[]).ok_or("it is too large")?;
+    match function {
+        // A plain struct in the function's own type writes a field that it does not read.
+        Some((taken, _)) if taken == path && !has_schema(&bytes) => Ok(bytes),
+        Some((taken, check)) if taken == path => match check(&named) {
+            Ok(_) => Ok(named),
+            Err(why) => Err(format!(
+                "it cannot be read back: {why}; in an untagged enum, put the more specific variant \
+                 first"
+            )),
+        },
+        _ => Ok(named),
+    }
 }

@@ -11,11 +11,10 @@ use super::{
 use serde::{
     Deserialize, Deserializer,
     de::{
-        DeserializeOwned, DeserializeSeed, EnumAccess, IgnoredAny, MapAccess, SeqAccess,
-        VariantAccess, Visitor,
-        value::{BorrowedStrDeserializer, U32Deserializer},
+        DeserializeOwned, DeserializeSeed, EnumAccess, IgnoredAny, IntoDeserializer, MapAccess,
+        SeqAccess, VariantAccess, Visitor,
+        value::{BorrowedStrDeserializer, MapDeserializer, U32Deserializer},
     },
-    forward_to_deserialize_any,
 };
 use std::{
     any::type_name,
@@ -146,7 +145,7 @@ impl<'a, 'de> Reader<'a, 'de> {
                 let index = self.take()?;
                 self.into_part(index)?.skip()
             }
-            _ => self.deserialize_any(IgnoredAny).map(drop),
+            _ => self.visit(IgnoredAny).map(drop),
         }
     }
 
@@ -182,12 +181,45 @@ impl<'a, 'de> Reader<'a, 'de> {
         }
     }
 
+    /// Hands the value to `visitor` as its stored kind.
+    fn visit<V: Visitor<'de>>(mut self, visitor: V) -> Decoded<V::Value> {
+        match self.shape.kind {
+            Kind::Unit => visitor.visit_unit(),
+            Kind::Bool => visitor.visit_bool(self.take()?),
+            Kind::U8 => visitor.visit_u8(self.take()?),
+            Kind::U16 => visitor.visit_u16(self.take()?),
+            Kind::U32 => visitor.visit_u32(self.take()?),
+            Kind::U64 => visitor.visit_u64(self.take()?),
+            Kind::U128 => visitor.visit_u128(self.take()?),
+            Kind::I8 => visitor.visit_i8(self.take()?),
+            Kind::I16 => visitor.visit_i16(self.take()?),
+            Kind::I32 => visitor.visit_i32(self.take()?),
+            Kind::I64 => visitor.visit_i64(self.take()?),
+            Kind::I128 => visitor.visit_i128(self.take()?),
+            Kind::F32 => visitor.visit_f32(self.take()?),
+            Kind::F64 => visitor.visit_f64(self.take()?),
+            Kind::Char => visitor.visit_char(self.take()?),
+            Kind::Str => visitor.visit_borrowed_str(self.take()?),
+            Kind::Bytes => visitor.visit_borrowed_bytes(self.take()?),
+            Kind::Option => {
+                if self.take()? {
+                    visitor.visit_some(self.into_part(0)?)
+                } else {
+                    visitor.visit_none()
+                }
+            }
+            Kind::Seq | Kind::Tuple => self.visit_parts(|parts| visitor.visit_seq(parts)),
+            Kind::Map | Kind::Struct => self.visit_parts(|parts| visitor.visit_map(parts)),
+            Kind::Enum => visitor.visit_enum(self),
+        }
+    }
+
     /// Reads an integer of up to 64 bits. serde's visitors for these take no wider type.
     fn narrow_integer<V: Visitor<'de>>(mut self, visitor: V) -> Decoded<V::Value> {
         let number: Option<i128> = match self.shape.kind {
             Kind::U128 => self.take::<u128>()?.try_into().ok(),
             Kind::I128 => Some(self.take()?),
-            _ => return self.deserialize_any(visitor),
+            _ => return self.visit(visitor),
         };
         match number.map(|number| (u64::try_from(number), i64::try_from(number))) {
             Some((Ok(number), _)) => visitor.visit_u64(number),
@@ -223,39 +255,29 @@ macro_rules! narrow_integers {
     };
 }
 
+macro_rules! stored_kinds {
+    ($($method:ident($($argument:ty),*)),+) => {
+        $(#[inline]
+        fn $method<V: Visitor<'de>>(self, $(_: $argument,)* visitor: V) -> Decoded<V::Value> {
+            self.visit(visitor)
+        })+
+    };
+}
+
 impl<'de> Deserializer<'de> for Reader<'_, 'de> {
     type Error = DecodeError;
 
+    /// Presents an enum as JSON does, because serde cannot buffer one.
     fn deserialize_any<V: Visitor<'de>>(mut self, visitor: V) -> Decoded<V::Value> {
-        match self.shape.kind {
-            Kind::Unit => visitor.visit_unit(),
-            Kind::Bool => visitor.visit_bool(self.take()?),
-            Kind::U8 => visitor.visit_u8(self.take()?),
-            Kind::U16 => visitor.visit_u16(self.take()?),
-            Kind::U32 => visitor.visit_u32(self.take()?),
-            Kind::U64 => visitor.visit_u64(self.take()?),
-            Kind::U128 => visitor.visit_u128(self.take()?),
-            Kind::I8 => visitor.visit_i8(self.take()?),
-            Kind::I16 => visitor.visit_i16(self.take()?),
-            Kind::I32 => visitor.visit_i32(self.take()?),
-            Kind::I64 => visitor.visit_i64(self.take()?),
-            Kind::I128 => visitor.visit_i128(self.take()?),
-            Kind::F32 => visitor.visit_f32(self.take()?),
-            Kind::F64 => visitor.visit_f64(self.take()?),
-            Kind::Char => visitor.visit_char(self.take()?),
-            Kind::Str => visitor.visit_borrowed_str(self.take()?),
-            Kind::Bytes => visitor.visit_borrowed_bytes(self.take()?),
-            Kind::Option => {
-                if self.take()? {
-                    visitor.visit_some(self.into_part(0)?)
-                } else {
-                    visitor.visit_none()
-                }
-            }
-            Kind::Seq | Kind::Tuple => self.visit_parts(|parts| visitor.visit_seq(parts)),
-            Kind::Map | Kind::Struct => self.visit_parts(|parts| visitor.visit_map(parts)),
-            Kind::Enum => visitor.visit_enum(self),
+        if self.shape.kind != Kind::Enum {
+            return self.visit(visitor);
         }
+        let index = self.take()?;
+        let variant = self.into_part(index)?;
+        if variant.shape.kind == Kind::Unit {
+            return visitor.visit_borrowed_str(variant.name);
+        }
+        visitor.visit_map(MapDeserializer::new(std::iter::once((variant.name, variant))))
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -295,7 +317,7 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
     ) -> Decoded<V::Value> {
         let is_probed = |name| self.shape.parts.iter().any(|variant| variant.name == name);
         if !self.input.omitted.is_some_and(|(at, name)| at == PROBE && is_probed(name)) {
-            return self.deserialize_any(visitor);
+            return self.visit(visitor);
         }
         // The names include the aliases, so the last index is an invalid value if there is one.
         let last = U32Deserializer::<DecodeError>::new(names.len().saturating_sub(1) as u32);
@@ -306,7 +328,7 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Decoded<V::Value> {
         match self.shape.kind {
-            Kind::Option => self.deserialize_any(visitor),
+            Kind::Option => self.visit(visitor),
             _ if self.depth < DEPTH_MAX => {
                 visitor.visit_some(Reader { depth: self.depth + 1, ..self })
             }
@@ -321,7 +343,7 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
     // serde would round any number to a float.
     fn deserialize_f32<V: Visitor<'de>>(self, visitor: V) -> Decoded<V::Value> {
         if self.shape.kind == Kind::F32 {
-            self.deserialize_any(visitor)
+            self.visit(visitor)
         } else {
             Err(self.mismatch("an f32"))
         }
@@ -329,7 +351,7 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
 
     fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Decoded<V::Value> {
         if matches!(self.shape.kind, Kind::F32 | Kind::F64) {
-            self.deserialize_any(visitor)
+            self.visit(visitor)
         } else {
             Err(self.mismatch("an f64"))
         }
@@ -337,7 +359,7 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
 
     fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Decoded<V::Value> {
         if self.shape.kind != Kind::Struct {
-            return self.deserialize_any(visitor);
+            return self.visit(visitor);
         }
         self.visit_parts(|parts| {
             parts.known = Some(&[]);
@@ -365,8 +387,19 @@ impl<'de> Deserializer<'de> for Reader<'_, 'de> {
         deserialize_i16, deserialize_i32, deserialize_i64
     }
 
-    forward_to_deserialize_any! {
-        bool u128 i128 char str string bytes byte_buf seq tuple tuple_struct map identifier
+    stored_kinds! {
+        deserialize_bool(), deserialize_u128(), deserialize_i128(), deserialize_char(),
+        deserialize_str(), deserialize_string(), deserialize_bytes(), deserialize_byte_buf(),
+        deserialize_seq(), deserialize_tuple(usize), deserialize_tuple_struct(&'static str, usize),
+        deserialize_map(), deserialize_identifier()
+    }
+}
+
+impl<'de> IntoDeserializer<'de, DecodeError> for Reader<'_, 'de> {
+    type Deserializer = Self;
+
+    fn into_deserializer(self) -> Self {
+        self
     }
 }
 
@@ -456,7 +489,7 @@ impl<'de> VariantAccess<'de> for Reader<'_, 'de> {
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, _: usize, visitor: V) -> Decoded<V::Value> {
-        self.deserialize_any(visitor)
+        self.visit(visitor)
     }
 
     fn struct_variant<V: Visitor<'de>>(

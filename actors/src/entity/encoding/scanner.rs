@@ -4,14 +4,14 @@
 use super::{
     outline::Outlines,
     stack::{StackLimit, TOO_DEEP},
+    verdicts::Question,
 };
 use serde::{Serialize, Serializer, ser};
 use std::{
     any::type_name,
     cell::{Cell, RefCell},
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fmt::Error,
-    hash::Hash,
 };
 
 /// An encoding that writes `Some(x)` as `x`.
@@ -57,7 +57,7 @@ pub fn check_unchanged<T: Serialize>(
 pub(super) type NameAddress = (usize, usize);
 
 #[inline]
-pub(super) fn address(name: &'static str) -> NameAddress {
+pub(super) fn address(name: &str) -> NameAddress {
     (name.as_ptr().addr(), name.len())
 }
 
@@ -75,6 +75,44 @@ pub(super) struct Scan {
     /// The names of the types and variants, each with that of its field, if they are wanted.
     names: Option<RefCell<BTreeSet<[NameAddress; 2]>>>,
     outlines: Option<Outlines>,
+    zeros: Option<RefCell<Zeros>>,
+    /// The parts so far that are not null, zero, false or empty.
+    nonzero_parts: Cell<usize>,
+}
+
+/// Finds the fields that are null, zero, false or empty wherever they occur.
+#[derive(Default)]
+struct Zeros {
+    /// The number of earlier names, or `None` if the field has had another value.
+    fields: BTreeMap<String, Option<usize>>,
+    /// The last name that was written as a string, as the key of a flattened field is.
+    last_name: String,
+}
+
+impl Zeros {
+    fn note(&mut self, name: &str, is_zero: bool) {
+        let order = self.fields.len();
+        match self.fields.get_mut(name) {
+            Some(_) if is_zero => {}
+            Some(order) => *order = None,
+            None => drop(self.fields.insert(name.to_owned(), is_zero.then_some(order))),
+        }
+    }
+
+    fn into_names(self) -> Vec<String> {
+        let zeros = self.fields.into_iter().filter_map(|(name, order)| Some((order?, name)));
+        BTreeMap::from_iter(zeros).into_values().collect()
+    }
+}
+
+/// The summary of a value in MessagePack.
+pub(super) struct NamedParts {
+    /// The hash of the types, variants and tags, which decide how the value can be read.
+    pub(super) shape: Question,
+    /// The sum of the outlines.
+    pub(super) outlines: u64,
+    /// The fields that are null, zero, false or empty wherever they occur, in their order.
+    pub(super) zero_fields: Vec<String>,
 }
 
 /// Fails only if the value nests too deeply.
@@ -94,19 +132,23 @@ pub(super) fn outlines<T: Serialize>(
     Scan { outlines: Some(outlines), ..Scan::new(Some(format)) }.of(value).ok()?.outlines
 }
 
-/// Summarizes the types and variants in a value, which decide whether postcard can read it. Also
-/// returns the sum of its outlines. Returns `None` if MessagePack may change or refuse the value.
-pub(super) fn parts_of_named<T: Serialize>(
-    value: &T,
-    depth_max: usize,
-) -> Option<(impl Hash + use<T>, u64)> {
-    let names = Some(RefCell::default());
-    let outlines = Some(Outlines::default());
-    let scan =
-        Scan { names, outlines, ..Scan::new(Some(NamedFormat::MessagePack)) }.of(value).ok()?;
-    let is_kept = scan.ambiguous_parts.get() == 0 && scan.depth.get() <= depth_max;
-    let parts = (scan.is_incomplete.get(), scan.names.map(RefCell::into_inner));
-    is_kept.then_some((parts, scan.outlines?.sum.get()))
+/// Returns `None` if MessagePack may change or refuse the value.
+pub(super) fn parts_of_named<T: Serialize>(value: &T, depth_max: usize) -> Option<NamedParts> {
+    let scan = Scan {
+        names: Some(RefCell::default()),
+        outlines: Some(Outlines::default()),
+        zeros: Some(RefCell::default()),
+        ..Scan::new(Some(NamedFormat::MessagePack))
+    };
+    let scan = scan.of(value).ok()?;
+    if scan.ambiguous_parts.get() > 0 || scan.depth.get() > depth_max {
+        return None;
+    }
+    Some(NamedParts {
+        shape: Question::new((type_name::<T>(), scan.is_incomplete.get(), scan.names?.take())),
+        outlines: scan.outlines?.sum.get(),
+        zero_fields: scan.zeros?.take().into_names(),
+    })
 }
 
 impl Scan {
@@ -120,13 +162,18 @@ impl Scan {
             ambiguous_parts: Cell::new(0),
             names: None,
             outlines: None,
+            zeros: None,
+            nonzero_parts: Cell::new(0),
         }
     }
 
     /// A copy of this function could have its names at other addresses.
     #[inline(never)]
     fn of<T: Serialize + ?Sized>(self, value: &T) -> Result<Scan, String> {
-        if (Scanner { scan: &self, field: "", depth: 0, options: 0 }).part(value).is_err() {
+        if (Scanner { scan: &self, field: "", depth: 0, options: 0, is_name: false })
+            .part(value)
+            .is_err()
+        {
             self.is_incomplete.set(true);
         }
         if self.is_too_deep.get() { Err(TOO_DEEP.to_owned()) } else { Ok(self) }
@@ -141,6 +188,8 @@ struct Scanner<'a> {
     depth: usize,
     /// The number of `Some`s that directly enclose this value.
     options: usize,
+    /// Whether the value has the type `str`, as only a tag and the key of a flattened field do.
+    is_name: bool,
 }
 
 type ScanResult<T = ()> = Result<T, Error>;
@@ -163,7 +212,7 @@ impl Scanner<'_> {
     }
 
     #[inline]
-    fn with_name(self, name: &'static str) -> Self {
+    fn with_name(self, name: &str) -> Self {
         if let Some(names) = &self.scan.names {
             names.borrow_mut().insert([self.field, name].map(address));
         }
@@ -172,11 +221,30 @@ impl Scanner<'_> {
 
     #[inline]
     fn part<T: Serialize + ?Sized>(self, value: &T) -> ScanResult {
-        let scanner = self.with_name(type_name::<T>());
+        let is_name = type_name::<T>() == "str";
+        let scanner = Scanner { is_name, ..self.with_name(type_name::<T>()) };
         match &self.scan.outlines {
             Some(outlines) => outlines.of_part(type_name::<T>(), || value.serialize(scanner)),
             None => value.serialize(scanner),
         }
+    }
+
+    /// Scans an element, or a field if it has a name.
+    #[inline]
+    fn member<T: Serialize + ?Sized>(self, name: Option<&str>, value: &T) -> ScanResult {
+        let before = self.scan.nonzero_parts.get();
+        self.part(value)?;
+        if let (Some(zeros), Some(name)) = (&self.scan.zeros, name) {
+            zeros.borrow_mut().note(name, self.scan.nonzero_parts.get() == before);
+        }
+        self.nonzero_if(true);
+        Ok(())
+    }
+
+    #[inline]
+    fn nonzero_if(self, is_nonzero: bool) -> Self {
+        self.scan.nonzero_parts.update(|count| count + usize::from(is_nonzero));
+        self
     }
 
     /// Adds a kind or a name to the outline of the current part.
@@ -204,11 +272,10 @@ impl Scanner<'_> {
     }
 }
 
-/// Defines methods that ignore their arguments.
 macro_rules! leaves {
-    ($($method:ident($($argument:ty),*)),+) => {
-        $(fn $method(self $(, _: $argument)*) -> ScanResult {
-            self.outlined(stringify!($method));
+    ($($method:ident($leaf:ty)),+) => {
+        $(fn $method(self, leaf: $leaf) -> ScanResult {
+            self.outlined(stringify!($method)).nonzero_if(leaf != <$leaf>::default());
             Ok(())
         })+
     };
@@ -237,11 +304,22 @@ impl Serializer for Scanner<'_> {
         serialize_bool(bool), serialize_char(char),
         serialize_i8(i8), serialize_i16(i16), serialize_i32(i32), serialize_i64(i64),
         serialize_u8(u8), serialize_u16(u16), serialize_u32(u32), serialize_u64(u64),
-        serialize_i128(i128), serialize_u128(u128), serialize_str(&str), serialize_bytes(&[u8])
+        serialize_i128(i128), serialize_u128(u128), serialize_bytes(&[u8])
     }
 
     compounds! {
         serialize_seq(Option<usize>), serialize_map(Option<usize>), serialize_tuple(usize)
+    }
+
+    fn serialize_str(self, text: &str) -> ScanResult {
+        self.outlined("serialize_str").nonzero_if(!text.is_empty());
+        if self.is_name
+            && let Some(zeros) = &self.scan.zeros
+        {
+            self.with_name(text);
+            text.clone_into(&mut zeros.borrow_mut().last_name);
+        }
+        Ok(())
     }
 
     fn serialize_tuple_struct(self, name: &'static str, _: usize) -> ScanResult<Self> {
@@ -249,11 +327,12 @@ impl Serializer for Scanner<'_> {
     }
 
     fn serialize_struct(self, name: &'static str, _: usize) -> ScanResult<Self> {
-        self.outlined(name).nested()
+        // The contents of an adjacently tagged variant have its name.
+        self.outlined(name).with_name(name).nested()
     }
 
     fn serialize_unit_variant(self, enum_name: &str, _: u32, _: &str) -> ScanResult {
-        self.outlined(enum_name);
+        self.outlined(enum_name).nonzero_if(true);
         Ok(())
     }
 
@@ -264,7 +343,7 @@ impl Serializer for Scanner<'_> {
         name: &'static str,
         _: usize,
     ) -> ScanResult<Self> {
-        self.outlined(enum_name).with_name(name).nested()
+        self.outlined(enum_name).with_name(name).nonzero_if(true).nested()
     }
 
     fn serialize_struct_variant(
@@ -274,16 +353,16 @@ impl Serializer for Scanner<'_> {
         name: &'static str,
         _: usize,
     ) -> ScanResult<Self> {
-        self.outlined(enum_name).with_name(name).nested()
+        self.outlined(enum_name).with_name(name).nonzero_if(true).nested()
     }
 
     fn serialize_f32(self, float: f32) -> ScanResult {
-        self.float("f32", float.is_finite());
+        self.nonzero_if(float.to_bits() != 0).float("f32", float.is_finite());
         Ok(())
     }
 
     fn serialize_f64(self, float: f64) -> ScanResult {
-        self.float("f64", float.is_finite());
+        self.nonzero_if(float.to_bits() != 0).float("f64", float.is_finite());
         Ok(())
     }
 
@@ -303,7 +382,9 @@ impl Serializer for Scanner<'_> {
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> ScanResult {
-        Scanner { options: self.options + 1, ..self.outlined("option") }.checked()?.part(value)
+        Scanner { options: self.options + 1, ..self.outlined("option") }
+            .checked()?
+            .member(None, value)
     }
 
     fn serialize_newtype_struct<T>(self, name: &'static str, value: &T) -> ScanResult
@@ -321,7 +402,10 @@ impl Serializer for Scanner<'_> {
         value: &T,
     ) -> ScanResult {
         // MessagePack's decoder counts no level here.
-        Scanner { options: 0, ..self.outlined(enum_name) }.checked()?.with_name(name).part(value)
+        Scanner { options: 0, ..self.outlined(enum_name) }
+            .checked()?
+            .with_name(name)
+            .member(None, value)
     }
 
     fn is_human_readable(&self) -> bool {
@@ -339,7 +423,7 @@ macro_rules! scan_parts {
 
             $(fn $method<T: Serialize + ?Sized>(&mut self, $($key: &'static str,)? part: &T) -> ScanResult {
                 $(if $is_outlined { self.outlined($key); })?
-                Scanner { $(field: $key,)? ..*self }.part(part)
+                Scanner { $(field: $key,)? ..*self }.member(None$(.or(Some($key)))?, part)
             })+
 
             $(fn $skip(&mut self, name: &'static str) -> ScanResult {
@@ -359,6 +443,27 @@ scan_parts!(SerializeSeq, false: serialize_element());
 scan_parts!(SerializeTuple, false: serialize_element());
 scan_parts!(SerializeTupleStruct, false: serialize_field());
 scan_parts!(SerializeTupleVariant, false: serialize_field());
-scan_parts!(SerializeMap, false: serialize_key(), serialize_value());
 scan_parts!(SerializeStruct, true: serialize_field(name); skip_field);
 scan_parts!(SerializeStructVariant, false: serialize_field(name); skip_field);
+
+impl ser::SerializeMap for Scanner<'_> {
+    type Ok = ();
+    type Error = Error;
+
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> ScanResult {
+        self.is_name = type_name::<T>() == "str";
+        self.part(key)
+    }
+
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> ScanResult {
+        let name = match &self.scan.zeros {
+            Some(zeros) if self.is_name => Some(std::mem::take(&mut zeros.borrow_mut().last_name)),
+            _ => None,
+        };
+        self.member(name.as_deref(), value)
+    }
+
+    fn end(self) -> ScanResult {
+        Ok(())
+    }
+}

@@ -5,6 +5,9 @@
 //! describes the value. A sorted list of the [`Field`]s that have their default values may follow,
 //! which release 0.4.0 ignores. A [field digest](simpledynamo_data::entity::field_digest) may follow
 //! that.
+//!
+//! MessagePack has its own names, so its schema has only the shape [`NAMED`], and its fields have
+//! the position 0. Release 0.7.0 reads neither, and writes no shape.
 
 use serde::{Deserialize, Serialize};
 use simpledynamo_data::entity::schema::append_to;
@@ -67,6 +70,10 @@ impl<'a> Shape<'a> {
     }
 }
 
+/// Marks MessagePack whose writer reads all of its fields. A field that a reader drops is then one
+/// that an edit of the type has added or removed.
+const NAMED: &[Shape<'_>] = &[Shape { kind: Kind::Map, parts: Vec::new() }];
+
 /// A position and a name. It stands for each such field of any struct in the value, because the
 /// position of a shape can depend on the order of a hash map.
 pub(super) type Field<'a> = (usize, &'a str);
@@ -96,4 +103,10 @@ pub(super) fn append(
         schema.extend(postcard::to_vec(defaults).ok()?);
     }
     append_to(value, &schema)
+}
+
+/// Returns a value in MessagePack with its schema.
+pub(super) fn named(value: &[u8], defaults: &[Field<'_>]) -> Option<Vec<u8>> {
+    let mut bytes = value.to_vec();
+    append(&mut bytes, NAMED, defaults).map(|()| bytes)
 }

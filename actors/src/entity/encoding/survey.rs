@@ -28,6 +28,8 @@ pub(super) struct Entry<'de> {
     /// Empty unless the key is a string.
     pub(super) name: Cow<'de, str>,
     pub(super) path: Path,
+    /// The index of the entry whose value encloses this one.
+    pub(super) parent: Option<usize>,
     pub(super) request: Request,
     /// The hash of the value. It is 0 if that is null, zero, false or empty. All other maps have
     /// the same one, because their own entries are listed.
@@ -93,7 +95,13 @@ impl<'de> Survey<'de> {
         let path = Path { keys: mix(map.path.keys, key), exact: mix(map.path.exact, key) };
         self.cursor = Cursor { entry: Some(self.entries.len()), path };
         let name = std::mem::take(&mut self.last_string);
-        self.entries.push(Entry { name, path, request: Request::Typed, contents: 1 });
+        self.entries.push(Entry {
+            name,
+            path,
+            parent: map.entry,
+            request: Request::Typed,
+            contents: 1,
+        });
         map
     }
 

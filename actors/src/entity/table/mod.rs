@@ -9,7 +9,8 @@ pub use rows::Rows;
 pub(super) use run::TableRun;
 
 use super::encoding::{
-    DecodeError, check_decoding, decode_exactly, decode_without, encode_fixed, encode_with_defaults,
+    DecodeError, check_decoding, decode_with, decode_without, encode_fixed, encode_with_defaults,
+    reencode,
 };
 use serde::{Serialize, de::DeserializeOwned};
 use simpledynamo_data::{
@@ -148,7 +149,7 @@ impl<K: TableKey, V: Serialize + DeserializeOwned> Table<K, V> {
             (stored, value) if stored < version => from_older(stored, value).ok_or_else(|| {
                 DecodeError::new(failure(&format_args!("version {stored} has no migration")))
             }),
-            (_, value) => decode_exactly(value).map_err(|why| {
+            (_, value) => decode_with(value, reencode).map_err(|why| {
                 let advice = "undo the edit of the type, or raise the table's version";
                 DecodeError { text: format!("{}; {advice}", failure(&why)), ..why }
             }),

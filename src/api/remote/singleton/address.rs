@@ -57,7 +57,8 @@ impl<A> SingletonAddr<A> {
     {
         let (reply, result) = oneshot::channel();
         let target = self.queue(&MessageType::of::<A>(), &message, Some(reply));
-        async move { await_reply(target?, Destination::Singleton, result).await }
+        let reencode = A::reencode_reply();
+        async move { await_reply(target?, Destination::Singleton, result, reencode).await }
     }
 
     /// Like [`send`](Self::send), and discards the reply. `Ok` does not mean that it arrives.

@@ -21,9 +21,7 @@ impl TryFrom<String> for Currency {
 }
 
 fn message_pack<T: Serialize>(value: &T) -> Vec<u8> {
-    let mut bytes = named(value).unwrap();
-    schema::append(&mut bytes, &[], &[]).unwrap();
-    bytes
+    schema::named(&named(value).unwrap(), &[]).unwrap()
 }
 
 /// The errors of reading `value` as an `Old` from postcard and from MessagePack.

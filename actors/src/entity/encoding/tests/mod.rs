@@ -334,20 +334,20 @@ impl<'de> Deserialize<'de> for Counted {
 }
 
 #[test]
-fn a_message_takes_four_or_five_passes_over_a_state_of_a_known_shape() {
+fn a_message_takes_four_to_six_passes_over_a_state_of_a_known_shape() {
     fn fewest_passes<T: Serialize + DeserializeOwned>(state: T) -> Option<usize> {
         let old = stored(&state);
         // Another test may hold the lock of the cache.
         let messages = (0..20).map(|_| {
             PASSES.set(0);
-            let new = encode_state(&decode_exactly::<T>(&old).unwrap(), Some(&old));
+            let new = encode_state(&decode_with::<T>(&old, reencode).unwrap(), Some(&old));
             assert_eq!(new.unwrap(), old, "a verdict has changed the encoding");
             PASSES.get()
         });
         messages.min()
     }
     assert_eq!(fewest_passes((Counted, vec![line(0, false)])), Some(4));
-    assert_eq!(fewest_passes((Counted, vec![Tagged::New])), Some(5));
+    assert_eq!(fewest_passes((Counted, vec![Tagged::New])), Some(6));
     assert_eq!(
         fewest_passes((Counted, Sparse { first: vec![], second: 1, third: vec![] })),
         Some(5)
