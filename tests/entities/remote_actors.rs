@@ -173,7 +173,10 @@ async fn use_actors(ring: Ring) -> Result<(), RemoteError> {
     assert_eq!(kind(read("monitor", 5556).await), Kind::UnknownMessage);
     assert_eq!(kind(read("list", 1).await), Kind::UnknownNode);
     let edited = ring.actor::<Ticker>("list", 5556).send(Tick { node: 1, number: 1 });
-    assert_eq!(kind(edited.await), Kind::InvalidMessage("missing field `millis`".into()));
+    assert_eq!(
+        kind(edited.await),
+        Kind::InvalidMessage("the type lacks the field `node`; missing field `millis`".into())
+    );
     let why = "its encoding exceeds 512 KiB";
     let large = Do::Ignore("x".repeat(512 << 10));
     assert_eq!(kind(list.do_send(large)), Kind::InvalidMessage(why.into()));

@@ -35,7 +35,7 @@ pub(super) fn read_message_pack<'de, T: DeserializeOwned>(
         (Ok(value), ignored) => Ok((value, ignored)),
         // The ignored field may be the missing one under a new name.
         (Err(_), Some(field)) => Err(DecodeError::unknown("field", field)),
-        (Err(why), None) => Err(why),
+        (Err(why), None) => Err(why.in_message_pack("")),
     }
 }
 
@@ -48,8 +48,7 @@ pub(super) fn from_message_pack<'de, T: DeserializeOwned, const DEPTH_MAX: usize
 ) -> Decoded<T> {
     let mut input = rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
     input.set_max_depth(DEPTH_MAX);
-    let value = T::deserialize(Place { notes, field: "" }.adapt(&mut input));
-    value.map_err(|why| why.in_message_pack(""))
+    T::deserialize(Place { notes, field: "" }.adapt(&mut input))
 }
 
 thread_local!(static HAS_OMITTED_FIELD: Cell<bool> = const { Cell::new(false) });

@@ -96,7 +96,7 @@ impl<T> Decoder<T> {
             return why;
         };
         let dropped = DecodeError::dropped(&entry.name);
-        DecodeError { text: format!("{dropped}, and then fails: {why}"), ..dropped }
+        DecodeError { text: format!("{dropped}; {why}"), ..dropped }
     }
 
     fn pass<'de>(&self, bytes: &'de [u8], probed: Option<usize>) -> Pass<'de> {

@@ -10,7 +10,8 @@
 //! A reader declines a value if it would [drop](dropped) a field that the value uses.
 //!
 //! Writing takes three passes over a value: a trace, the encoding, and a check that it can be read.
-//! MessagePack takes a fourth, which compares [outlines](outline). All other checks have [cached verdicts](verdicts).
+//! MessagePack takes a fourth, which compares [outlines](outline). All other checks have
+//! [cached verdicts](verdicts).
 
 mod adapter;
 mod defaults;
@@ -188,9 +189,10 @@ fn take<T: DeserializeOwned>(
     {
         let read = adapter::from_message_pack::<T, NAMED_DEPTH_MAX>;
         let decoder = Decoder { format: NamedFormat::MessagePack, read, reencode };
-        return Ok((decoder.decode(named, &|name| defaults.contains(&(0, name)))?, &[]));
+        let value = decoder.decode(named, &|name| defaults.contains(&(0, name)));
+        return Ok((value.map_err(|why| why.in_message_pack(""))?, &[]));
     }
-    // Release 0.7.0 has let a program remove a field that serde buffers.
+    // Release 0.7.0 let a program remove a field that serde buffers, so its values may have one.
     match adapter::read_message_pack(named, "", stack)? {
         (_, Some(field)) => Err(DecodeError::unknown("field", field)),
         (value, None) => Ok((value, &[])),
