@@ -348,7 +348,7 @@ fn catch_up_without_its_rules() {
 }
 
 /// The rules of deliveries, each with its scene and its symptom.
-const DELIVERY_SCENES: [(Rule, Scene, &str); 10] = {
+const DELIVERY_SCENES: [(Rule, Scene, &str); 11] = {
     use {delivery_scenes::*, deploy_scenes::*};
     [
         (Rule::VersionsInBatchDiffer, batched_messages_start_jobs, "the same id"),
@@ -356,6 +356,7 @@ const DELIVERY_SCENES: [(Rule, Scene, &str); 10] = {
         (Rule::SuspectsHaveNoRank, the_first_replica_of_a_sender_stays_dead, "each message waits"),
         (Rule::TakeoverChecks, the_first_replica_of_a_sender_stays_dead, "each message waits"),
         (Rule::ReceiversDeclared, many_entities_send_to_one, "its own transaction"),
+        (Rule::UnavailableSkipped, a_receiver_loses_its_quorum, "another receiver"),
         (Rule::RunsAtReceiver, many_entities_send_to_one, "conflict"),
         (Rule::HotSenderStays, a_few_entities_keep_asking_one, "conflict"),
         (Rule::UnansweredIsSuspect, a_message_stops_the_node_that_runs_it, "no retry is suspect"),

@@ -251,6 +251,8 @@ rules! {
     TakeoverChecks,
     /// A delivery declares its receivers, and so shares their batch. Disabled: it runs alone.
     ReceiversDeclared,
+    /// A turn skips the receivers that may lack a quorum. Disabled: it includes them.
+    UnavailableSkipped,
     /// A delivery runs at a replica of its receiver. Disabled: it runs at that of its sender.
     RunsAtReceiver,
     /// The deliveries of a hot entity run beside those to it. Disabled: they are forwarded.
@@ -395,6 +397,7 @@ impl Rule {
             | Rule::SuspectsHaveNoRank
             | Rule::TakeoverChecks
             | Rule::ReceiversDeclared
+            | Rule::UnavailableSkipped
             | Rule::RunsAtReceiver
             | Rule::UnansweredIsSuspect
             | Rule::AnyNodeRuns

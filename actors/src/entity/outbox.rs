@@ -6,6 +6,7 @@
 //! duplicate nothing: one transaction removes a message from the sender and applies it to the
 //! receiver, and the write that handles a timer also removes it.
 
+mod availability;
 mod calls;
 mod declined;
 mod delegation;
@@ -16,6 +17,7 @@ mod lags;
 mod lease_table;
 mod leases;
 mod offers;
+mod postponements;
 mod replicas;
 mod reports;
 mod schedule;
@@ -45,12 +47,14 @@ use crate::{
     transaction::Transactions,
 };
 use actix::Recipient;
+use availability::Availability;
 use bytes::Bytes;
 use declined::DeclinedWork;
 use deliveries::RunningDeliveries;
 use due_queue::DueWork;
 use futures::future::join5;
 use offers::{JobOffer, JobOffers};
+use postponements::Postponements;
 use simpledynamo_data::{
     entity::{self, Decline, DueParts, EntityTypes, heads, jobs},
     frame::Frame,
@@ -70,6 +74,7 @@ use tokio::{
 };
 use turns::Turns;
 use waits::{Queue, Waits};
+use xxhash_rust::xxh3::xxh3_64;
 
 /// The first backoff after a failure. It doubles up to [`PAUSE_MAX`].
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
@@ -101,6 +106,8 @@ pub(crate) struct Outbox {
     pub(crate) forwarded: RepeatedCalls<Option<DeliveryProgress>>,
     pub(crate) delegation: Delegation,
     pub(crate) waits: RefCell<Waits>,
+    pub(crate) postponements: RefCell<Postponements>,
+    pub(crate) availability: RefCell<Availability>,
     pub(crate) running: RunningDeliveries,
 }
 
@@ -114,6 +121,13 @@ struct Turn {
     is_suspect: bool,
     /// The result of the previous turn, if a pause has followed it.
     previous: Option<DeliveryProgress>,
+    /// Whether the turn has skipped an unavailable receiver, whose messages stay due.
+    has_skipped: bool,
+    /// The time at which further work becomes due. The due time hides it while other work waits.
+    next_due: Option<WallMillis>,
+    /// The hash of the record in which a due timer has not fired, as in a full entity. Other
+    /// transactions' intents resume a pause, and the handler need not run for each of them.
+    stalled_record: Option<u64>,
 }
 
 impl Outbox {
@@ -249,9 +263,9 @@ impl Outbox {
         self: &Rc<Self>,
         key: &Key,
         turn: &mut Turn,
-        turns: &RefCell<Turns>,
+        turns: &Rc<RefCell<Turns>>,
     ) -> Option<DeliveryProgress> {
-        use DeliveryProgress::Made;
+        use DeliveryProgress::{Made, NothingDue};
         self.metrics.outbox_retries.add(usize::from(turn.previous.is_some()));
         // The rank in the ring counts here. A message may be the cause of a suspicion.
         if !self.replicas.is_first(key) {
@@ -264,25 +278,42 @@ impl Outbox {
         if timers == Some(Made) && self.clock.now().wall.saturating_sub(turn.at) < STARVED_AFTER {
             return Some(Made);
         }
-        // An outdated record costs only time, because the commands read the entity themselves.
-        let record = self.stored(key).await;
-        let due = record.as_ref().map(|it| DueParts::of(it, self.clock.now().wall));
-        let DueParts { receivers, has_timer } = due.unwrap_or_default();
-        let stored = deliveries::stored_keys(key, &receivers);
-        if deliveries::first_receiver(&stored).is_some_and(|to| !turns.borrow_mut().admit(key, to))
-        {
-            return None;
-        }
-        let messages = match record.filter(|_| !receivers.is_empty()) {
-            None => DeliveryProgress::NothingDue,
-            Some(record) => {
-                let deliver = async || self.deliver(key, &record, &receivers, turn).await;
-                self.with_barrier(key, deliver).await
+        // The hash of the record, if that has a due timer.
+        let mut timer_record = None;
+        let mut is_admitted = false;
+        let mut has_passed_barrier = is_broken(Rule::BarrierBeforePause);
+        let messages = loop {
+            // An outdated record costs only time, because the commands read the entity themselves.
+            let Some(record) = self.stored(key).await else { break NothingDue };
+            let due = DueParts::of(&record, self.clock.now().wall);
+            timer_record = None;
+            if due.has_timer {
+                timer_record = record.entity_header().map(|header| xxh3_64(header));
             }
+            turn.next_due = due.next;
+            let delivery = self.plan_delivery(key, due.messages, turns);
+            turn.has_skipped = delivery.has_skipped;
+            if delivery.messages.is_empty() {
+                break NothingDue;
+            }
+            if !is_admitted && let Some(receiver) = delivery.first_receiver() {
+                if !turns.borrow_mut().admit(key, receiver) {
+                    return None;
+                }
+                is_admitted = true;
+            }
+            let progress = self.deliver(&delivery, &record, turn, turns).await;
+            if progress != NothingDue || has_passed_barrier || !self.pass_barrier(key).await {
+                break progress;
+            }
+            // The next messages may have other receivers, which the delivery must declare.
+            has_passed_barrier = true;
         };
-        if timers.is_none() && has_timer {
-            timers = Some(self.wake(key, *turn).await);
+        if timers.is_none() && timer_record.is_some() {
+            let is_stalled = messages != Made && timer_record == turn.stalled_record;
+            timers = Some(if is_stalled { NothingDue } else { self.wake(key, *turn).await });
         }
+        turn.stalled_record = if timers == Some(NothingDue) { timer_record } else { None };
         let timers = timers.unwrap_or(messages);
         Some(if messages == Made || timers == Made { Made } else { messages.max(timers) })
     }
@@ -292,24 +323,14 @@ impl Outbox {
         Some(self.store.send(LocalGet { key: key.clone() }).await.ok()??.datum)
     }
 
-    /// Runs a step, and repeats it once if it finds nothing. This replica stores a write before a
-    /// quorum or the chain's tail has it, so the step may have read the entity too early.
-    async fn with_barrier(
-        &self,
-        key: &Key,
-        mut step: impl AsyncFnMut() -> DeliveryProgress,
-    ) -> DeliveryProgress {
-        let progress = step().await;
-        if progress != DeliveryProgress::NothingDue || is_broken(Rule::BarrierBeforePause) {
-            return progress;
-        }
+    /// Waits for the entity's writes in flight, and returns whether it could. This replica stores a
+    /// write before a quorum or the chain's tail has it, so a command may have read the entity too
+    /// early.
+    async fn pass_barrier(&self, key: &Key) -> bool {
         // A write that changes nothing is answered after the key's earlier writes.
         let barrier = Command::GetEx(Expiry::Keep);
         let executor = Executor::new(&self.transactions, self.context(Turn::default()));
-        match executor.execute_on_key(key, barrier).await {
-            Ok(_) => step().await,
-            Err(_) => progress,
-        }
+        executor.execute_on_key(key, barrier).await.is_ok()
     }
 
     fn offer(&self, JobOffer { key, worker, is_overdue }: &JobOffer) {

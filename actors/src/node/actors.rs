@@ -268,6 +268,8 @@ impl Node {
             forwarded: RepeatedCalls::new(self.bridge.sender(), self.first_rpc(callers::OUTBOX)),
             delegation: Delegation::new(self.bridge.sender(), self.first_rpc(callers::DELEGATION)),
             waits: Default::default(),
+            postponements: Default::default(),
+            availability: Default::default(),
             incarnation: self.state.context.incarnation,
             claims: self.state.context.claims.clone(),
             running: Default::default(),

@@ -10,7 +10,10 @@ use simpledynamo_actors::{
     harness::{
         Cluster, Config, Failure, Faults, Mix, Rng, Sim,
         events::on,
-        message::deliveries::{Deliver, Delivered},
+        message::{
+            Query,
+            deliveries::{Deliver, Delivered},
+        },
         ms,
         swarm::Case,
     },
@@ -46,6 +49,7 @@ with_both_strategies! {
     a_delivery_reads_before_a_quorum_has_its_message,
     the_first_replica_of_a_sender_stays_dead,
     a_message_stops_the_node_that_runs_it,
+    a_receiver_loses_its_quorum,
 }
 
 fn show(t: &mut Sim, node: NodeId, name: &str) -> Result<Mailbox, Failure> {
@@ -122,6 +126,50 @@ fn a_lost_response_doubles_no_message() -> Result<(), Failure> {
     t.advance(ms(1_000))?;
     assert!(t.events(on::<Deliver>().from(home).to(first)).len() > 1);
     assert_eq!(show(&mut t, home, &receiver)?.count, 1);
+    Ok(())
+}
+
+/// With its old receivers, the delivery would run alone, and conflict with the new one's batches.
+#[test]
+fn a_delivery_that_is_repeated_after_the_barrier_declares_its_new_receiver() -> Result<(), Failure>
+{
+    let mut t = start(Config::new(1));
+    let (home, earlier) = distant_receiver(&mut t)?;
+    let first = t.holders(&key(&earlier))?[0];
+    let later = name_with(&t, |nodes| nodes[0] != home && nodes[0] != first)?;
+    // The repeated request finds nothing due, and a new message overtakes that response.
+    t.link(first, home).only::<Delivered>().drop_first(1);
+    let hold = t.hold(on::<Delivered>().to(home));
+    submit(&mut t, home, "sender", &send(&earlier, Do::Count));
+    until_count(&mut t, &earlier, 1)?;
+    let requests = t.events(on::<Deliver>()).len();
+    while t.events(on::<Deliver>()).len() == requests {
+        t.advance(ms(1))?;
+    }
+    t.advance(ms(10))?;
+    submit(&mut t, home, "sender", &send(&later, Do::Count));
+    t.advance(ms(10))?;
+    let requests = t.events(on::<Deliver>().from(home)).len();
+    t.release(hold);
+    until_count(&mut t, &later, 1)?;
+    let next = t.events(on::<Deliver>().from(home)).swap_remove(requests);
+    assert_eq!(next.message::<Deliver>().unwrap().receivers, [Key::from(key(later).as_str())]);
+    Ok(())
+}
+
+#[test]
+fn a_silent_receiver_with_unsuspected_replicas_is_skipped() -> Result<(), Failure> {
+    for count in [1, 70] {
+        let mut t = start(Config::new(1));
+        let hold = t.hold(on::<Query>().key(&key("silent")));
+        let others = (0..count).map(|number| number.to_string());
+        let receivers = ["silent".to_owned()].into_iter().chain(others).collect();
+        submit(&mut t, NODE, "sender", &Do::Send(receivers, Do::Count.into()));
+        until_count(&mut t, &(count - 1).to_string(), 1)?;
+        assert_eq!(writes(&t, &key("silent")), 0);
+        t.release(hold);
+        until_count(&mut t, "silent", 1)?;
+    }
     Ok(())
 }
 

@@ -1,8 +1,10 @@
 //! The commands of entities on a map of keys, with the time as an argument: retries, dead letters,
 //! answers, timers, the end of an entity, and idempotency keys.
 
+mod fullness;
 mod idempotency;
 mod repetitions;
+mod runs;
 mod subscriptions;
 mod tables;
 mod typed_jobs;
@@ -56,6 +58,8 @@ enum Do {
     EndAfter(u64),
     Map(HashMap<u32, u32>),
     All(Vec<Do>),
+    /// Sends a padding of so many bytes.
+    Emit(String, usize),
 }
 
 /// Bytes that no note repeats.
@@ -90,6 +94,9 @@ impl Handle<Do> for Probe {
             Do::Cancel => cx.cancel_timer("t"),
             Do::End => cx.end(),
             Do::Pad(_) => {}
+            Do::Emit(to, bytes) => {
+                cx.send::<Probe, _>(&to, Do::Pad(Padding(vec![!(self.notes.len() as u8); bytes])));
+            }
             Do::Publish => cx.publish(entity::Topic::new("t"), "a", 1),
             Do::EndAfter(span) => cx.end_after(ms(span)),
             Do::Map(map) => self.notes.push(map.len().to_string()),

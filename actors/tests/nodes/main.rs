@@ -32,6 +32,7 @@ mod deploys;
 mod entities;
 mod entity_commands;
 mod events;
+mod full_entities;
 mod harness;
 mod idempotency;
 mod light_clients;

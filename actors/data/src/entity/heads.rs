@@ -9,6 +9,7 @@ use crate::{
     value::{Datum, WallMillis},
 };
 use bytes::Bytes;
+use std::collections::BTreeSet;
 
 const OPTION: &[u8] = b"heads:";
 
@@ -52,16 +53,21 @@ pub fn of_timers(key: &[u8], stored: &Datum, now: WallMillis) -> Option<Head> {
 /// `FORCE` to the heads themselves.
 #[must_use]
 pub fn option(heads: &[Head]) -> Bytes {
-    let spans = heads.iter().flat_map(|head| head.span.0.to_le_bytes());
-    OPTION.iter().copied().chain(spans).collect()
+    option_of_spans(heads.iter().map(|head| head.span))
+}
+
+#[must_use]
+pub fn option_of_spans(spans: impl Iterator<Item = SpanId>) -> Bytes {
+    OPTION.iter().copied().chain(spans.flat_map(|span| span.0.to_le_bytes())).collect()
 }
 
 /// Whether a command with these options may begin with the message of this span.
 pub(crate) fn include(options: &[Bytes], span: SpanId) -> bool {
-    let spans = options.iter().find_map(|option| option.strip_prefix(OPTION));
-    spans.is_none_or(|spans| spans.as_chunks().0.contains(&span.0.to_le_bytes()))
+    named(options).is_none_or(|spans| spans.contains(&span))
 }
 
-pub(crate) fn are_named(options: &[Bytes]) -> bool {
-    options.iter().any(|option| option.starts_with(OPTION))
+/// The spans of the heads to which the options limit a command, if they do.
+pub(crate) fn named(options: &[Bytes]) -> Option<BTreeSet<SpanId>> {
+    let spans = options.iter().find_map(|option| option.strip_prefix(OPTION))?;
+    Some(spans.as_chunks().0.iter().map(|span| SpanId(u64::from_le_bytes(*span))).collect())
 }

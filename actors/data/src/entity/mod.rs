@@ -23,6 +23,7 @@ pub mod jobs;
 pub mod leases;
 pub mod observer;
 pub mod pause;
+pub mod postponement;
 pub mod producer;
 mod report;
 pub mod schema;
@@ -109,7 +110,7 @@ pub(crate) const RETRY: &str = "entity|retry";
 pub(crate) const BURY: &str = "entity|bury";
 /// `KEY [FINAL | FORCE] [HEADS]`: fires the due timers, and drops expired idempotency tables; see [`wake`].
 pub(crate) const WAKE: &str = "entity|wake";
-/// `KEY [FINAL | FORCE] [HEADS] [DECLARED] [LIMIT]`: delivers outgoing messages; see [`deliver`].
+/// `KEY [FINAL | FORCE] [HEADS] [WAITS] [DECLARED] [LIMIT]`: delivers outgoing messages; see [`deliver`].
 pub(crate) const DELIVER: &str = "entity|deliver";
 /// Reads an entity's state unless its version is `SEEN`. Arguments: `KEY [SEEN]`; see [`state`].
 pub const STATE: &str = "entity|state";
@@ -288,19 +289,34 @@ pub fn deliver(key: &[u8]) -> [Bytes; 2] {
 /// The part of an entity's work that is due.
 #[derive(Debug, Default)]
 pub struct DueParts {
-    /// The receivers whose next message is due, in the order of the outbox.
-    pub receivers: Vec<Bytes>,
+    /// The first message to each receiver, if it is due, in the order of the outbox.
+    pub messages: Vec<DueMessage>,
     /// Whether [`wake`] has work.
     pub has_timer: bool,
+    /// The time at which a further message or timer becomes due.
+    pub next: Option<WallMillis>,
+}
+
+#[derive(Clone, Debug)]
+pub struct DueMessage {
+    pub to: Bytes,
+    pub span: SpanId,
 }
 
 impl DueParts {
     #[must_use]
     pub fn of(stored: &Datum, now: WallMillis) -> DueParts {
         let Some(entity) = StoredEntity::without_tables(stored) else { return DueParts::default() };
+        let due = entity.due_heads(now);
+        let backoffs = entity.outbox.iter().map(|it| it.not_before);
+        let timers = entity.timers.iter().map(|it| it.at);
+        let end = entity.scheduled_end.map(|end| end.at);
         DueParts {
-            receivers: entity.due_heads(now).map(|(_, it)| it.to.clone()).collect(),
+            messages: due
+                .map(|(_, it)| DueMessage { to: it.to.clone(), span: it.delivery.span })
+                .collect(),
             has_timer: entity.next_timer(now).is_some() || entity.has_expired_table(now),
+            next: backoffs.chain(timers).chain(end).filter(|at| *at > now).min(),
         }
     }
 }

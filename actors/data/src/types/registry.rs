@@ -270,6 +270,12 @@ impl HandlerRefusal {
         HandlerRefusal { error: Refusal::at(format_args!("{type_name}/{name}"), kind, why), cause }
     }
 
+    /// Like [`HandlerRefusal::new`], for the entity with this key.
+    pub(crate) fn at(key: &[u8], why: impl fmt::Display, cause: RefusalCause) -> HandlerRefusal {
+        let (type_name, name) = names(key).unwrap_or_default();
+        HandlerRefusal::new(type_name, name, why, cause)
+    }
+
     /// The failure of a stored message whose command has ended with this error.
     pub(crate) fn of_error(text: &str) -> HandlerRefusal {
         HandlerRefusal { error: Refusal::parse(text).into_owned(), cause: RefusalCause::Failure }

@@ -37,7 +37,7 @@ impl Outbox {
     ) -> DeliveryProgress {
         for node in self.candidates(sender, receivers, *turn) {
             let progress = match node == self.me {
-                true => Some(self.deliver_here(sender, receivers, turn.is_suspect).await),
+                true => Some(self.deliver_here(sender, receivers, None, turn.is_suspect).await),
                 false => self.forward(node, sender, receivers, turn).await,
             };
             if let Some(progress) = progress.filter(|it| *it != DeliveryProgress::UnknownMessage) {
@@ -123,7 +123,7 @@ impl Outbox {
         let can_reach = receivers.iter().chain([&sender]).all(|key| self.replicas.has_quorum(key));
         let can_run = can_reach && first_receiver(&receivers).is_some_and(is_known);
         let progress = match can_run {
-            true => Some(self.deliver_here(&sender, &receivers, is_suspect).await),
+            true => Some(self.deliver_here(&sender, &receivers, None, is_suspect).await),
             false => None,
         };
         Delivered { sender, rpc, progress }

@@ -9,6 +9,7 @@ use simpledynamo_data::{
     value::{Key, database::Database},
 };
 use simpledynamo_protocol::outcome::{CommandError, Outcome};
+use tokio::time::Instant;
 
 impl Outbox {
     /// Awaits a command on an entity, and records the outcomes that it reports. Also returns their
@@ -40,12 +41,12 @@ impl Outbox {
         };
         let count = reports.len();
         for report in reports.into_iter().filter_map(DeliveryReport::read) {
-            self.record(report, began);
+            self.record(key, report, began);
         }
         (if count == 0 { DeliveryProgress::NothingDue } else { DeliveryProgress::Made }, count)
     }
 
-    fn record(&self, report: DeliveryReport, began: u64) {
+    fn record(&self, key: &Key, report: DeliveryReport, began: u64) {
         let id = report.letter.id();
         let DeadLetter { kind, from, to, message, reason, span, parent, .. } = report.letter;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -53,12 +54,22 @@ impl Outbox {
             let line = format!("entity {}: {reason}", text(&from));
             return log::info!("{}", line.replace(char::is_control, " "));
         }
+        if report.outcome == DeliveryOutcome::Postponed {
+            self.postponements.borrow_mut().note(Instant::now(), key, Key::from(&to[..]), span);
+        } else {
+            self.postponements.borrow_mut().end(key, &to);
+        }
         let (from, to, message) = (text(&from), text(&to), text(entity::handler_name(&message)));
         let outcome = match report.outcome {
             DeliveryOutcome::Handled => SpanOutcome::Handled,
             DeliveryOutcome::Refused => SpanOutcome::Refused,
             DeliveryOutcome::Failed => SpanOutcome::Failed,
-            DeliveryOutcome::Postponed => return,
+            DeliveryOutcome::Postponed => {
+                return self.log_limiter.info(|| {
+                    let from = from.escape_debug();
+                    format!("entity {from}: its {message} waits: {}", reason.escape_debug())
+                });
+            }
             DeliveryOutcome::Dead => {
                 self.log_limiter.warn(|| {
                     let (from, kind, reason) =

@@ -10,7 +10,10 @@ use super::{
     schedule::{Delivery, Poll, Role, Schedule},
     waits::Queue,
 };
-use crate::execution::Executor;
+use crate::{
+    broken::{Rule, is_broken},
+    execution::Executor,
+};
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
 use simpledynamo_data::{
@@ -182,7 +185,13 @@ impl Outbox {
             let work = DeclinedWork { entity, queue, heads, args: args.clone(), others: &[] };
             self.run_declined(work, turn).await
         };
-        let progress = self.with_barrier(entity, step).await;
+        let mut progress = step().await;
+        if progress == DeliveryProgress::NothingDue
+            && !is_broken(Rule::BarrierBeforePause)
+            && self.pass_barrier(entity).await
+        {
+            progress = step().await;
+        }
         (delivery, progress)
     }
 }

@@ -38,6 +38,8 @@ struct RunningTurn {
     /// Whether the turn counts toward [`TIMER_TURNS_MAX`].
     is_for_timers: bool,
     receiver: Option<Key>,
+    /// Whether [`Turns::resume`] was called meanwhile.
+    is_resumed: bool,
 }
 
 /// The entities whose next messages go to one receiver.
@@ -51,8 +53,12 @@ struct Senders {
 struct OutboxBackoff {
     /// The consecutive turns without progress.
     turns: u32,
-    next_try: RetryTime,
+    /// `None` once the pause is resumed.
+    next_try: Option<RetryTime>,
     last: DeliveryProgress,
+    /// Whether the pause is only for unavailable receivers, and so must delay no other work.
+    is_resumable: bool,
+    stalled_record: Option<u64>,
 }
 
 impl Turns {
@@ -68,13 +74,27 @@ impl Turns {
         if work.is_none() {
             self.suspect.remove(key);
         }
+        // The messages to an unavailable receiver keep the due time, whatever the write has added.
+        self.resume(key);
         if !self.busy.contains_key(key) {
             self.enqueue(key);
         }
     }
 
+    /// Ends an entity's pause, if it waits only for unavailable receivers.
+    pub(super) fn resume(&mut self, key: &Key) {
+        if let Some(turn) = self.busy.get_mut(key) {
+            turn.is_resumed = true;
+        } else if let Some(paused) = self.paused.get_mut(key)
+            && paused.is_resumable
+        {
+            paused.next_try = None;
+            self.enqueue(key);
+        }
+    }
+
     fn enqueue(&mut self, key: &Key) {
-        self.queue.enqueue(key, self.paused.get(key).map(|paused| paused.next_try));
+        self.queue.enqueue(key, self.paused.get(key).and_then(|paused| paused.next_try));
     }
 
     pub(super) fn begin(&mut self, now: Instant, stagger: Duration) -> Option<(Key, Turn)> {
@@ -85,14 +105,21 @@ impl Turns {
         };
         let (key, work) = has_room.then(|| self.queue.pop())??;
         let is_for_timers = work.at > 0;
-        self.busy.insert(key.clone(), RunningTurn { begun: work, is_for_timers, receiver: None });
+        self.busy.insert(
+            key.clone(),
+            RunningTurn { begun: work, is_for_timers, receiver: None, is_resumed: false },
+        );
         *self.count(is_for_timers) += 1;
-        let last = self.paused.get(&key).map(|paused| paused.last);
-        let turn = Turn {
+        let mut turn = Turn {
             at: work.at,
             is_suspect: work.is_suspect || self.suspect.contains(&key),
-            previous: last,
+            ..Turn::default()
         };
+        match self.paused.get(&key) {
+            Some(paused) if paused.next_try.is_some() => turn.previous = Some(paused.last),
+            Some(resumed) => turn.stalled_record = resumed.stalled_record,
+            None => {}
+        }
         Some((key, turn))
     }
 
@@ -144,7 +171,9 @@ impl Turns {
         turn: Turn,
         last: DeliveryProgress,
     ) {
-        let Some(RunningTurn { begun, is_for_timers, receiver }) = self.busy.remove(key) else {
+        let Some(RunningTurn { begun, is_for_timers, receiver, is_resumed }) =
+            self.busy.remove(key)
+        else {
             return;
         };
         *self.count(is_for_timers) -= 1;
@@ -158,13 +187,24 @@ impl Turns {
         // the due time as it is.
         let is_fresh = work.waits_since != begun.waits_since
             || (last == DeliveryProgress::Made && begun.at > 0);
+        // The further replicas find such an outbox due all the time, and would compete for each write.
+        let is_responsible = !last.is_failure() && work.rank == Some(0);
+        let is_resumable = is_responsible && turn.has_skipped;
         if last.is_failure() || !is_fresh {
             let turns = earlier.map_or(0, |paused| paused.turns);
-            let pause = pause_after(turns);
+            let mut pause = pause_after(turns);
+            if is_responsible && let Some(at) = turn.next_due {
+                pause = pause.min(Duration::from_millis(at.saturating_sub(wall)));
+            }
             let wall = wall.saturating_add(u64::try_from(pause.as_millis()).unwrap_or(0));
-            let next_try = RetryTime { instant: now + pause, wall };
+            let mut next_try = Some(RetryTime { instant: now + pause, wall });
+            if is_resumable && is_resumed {
+                next_try = None;
+            }
             let turns = turns.saturating_add(u32::from(last != DeliveryProgress::Made));
-            self.paused.insert(key.clone(), OutboxBackoff { turns, next_try, last });
+            let stalled_record = turn.stalled_record;
+            let backoff = OutboxBackoff { turns, next_try, last, is_resumable, stalled_record };
+            self.paused.insert(key.clone(), backoff);
         }
         self.enqueue(key);
     }

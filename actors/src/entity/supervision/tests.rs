@@ -10,8 +10,8 @@ fn trusted(handler: Handler) -> MessageType {
     message
 }
 
-fn run(message: &MessageType, waiter: Waiter, is_suspect: bool) -> HandlingError {
-    let handling = Handling {
+fn handling(message: &MessageType, waiter: Waiter, is_suspect: bool) -> Handling<'_> {
+    Handling {
         name: "a",
         now: 0,
         state: None,
@@ -26,8 +26,15 @@ fn run(message: &MessageType, waiter: Waiter, is_suspect: bool) -> HandlingError
         room: Room::default(),
         failure: None,
         is_dry_run_incomplete: false,
-    };
-    handler_slots::scope(|| supervise("room", &handling, message.handle)).0.unwrap_err()
+    }
+}
+
+fn supervised(handling: &Handling<'_>) -> Result<Handled, HandlingError> {
+    handler_slots::scope(|| supervise("room", handling, handling.message.handle)).0
+}
+
+fn run(message: &MessageType, waiter: Waiter, is_suspect: bool) -> HandlingError {
+    supervised(&handling(message, waiter, is_suspect)).unwrap_err()
 }
 
 fn record_of(message: &MessageType) -> VariantRecord {
@@ -82,4 +89,49 @@ fn no_more_handlers_run_in_the_background_than_there_are_slots() {
         }
     });
     assert!((1..=*handler_slots::COUNT).contains(&MOST.load(Relaxed)), "{MOST:?}");
+}
+
+#[test]
+fn a_fallback_call_is_not_refused_for_the_faults_of_the_first_one() {
+    let message = trusted(|handling| {
+        let reply = format!("{:?} {}", handling.failure, handling.room.bytes).into_bytes();
+        Ok(Handled { reply, ..Handled::default() })
+    });
+    let first = Handling {
+        span: SpanId(0xfa11_bac0),
+        tries_left: Some(0),
+        room: Room { bytes: 7, ..Room::default() },
+        ..handling(&message, Waiter::Caller, false)
+    };
+    // A hang has left these.
+    TIMEOUTS.lock().add(Instant::now(), Try::of(&first).unwrap(), Timeout::Final);
+    message.figures.abandoned.store(ABANDONED_MAX, Relaxed);
+    assert!(supervised(&first).is_err());
+    let second = supervised(&Handling { failure: Some("why"), ..first });
+    assert_eq!(second.unwrap().reply, b"Some(\"why\") 7");
+}
+
+#[test]
+fn a_real_run_knows_that_its_dry_run_was_incomplete() {
+    if crate::platform::IS_PORTABLE {
+        return;
+    }
+    // Like a handler with a cache, this one goes on without rows only in the node's process.
+    let handler: Handler = |handling| {
+        if handling.now != u64::from(std::process::id()) || handling.is_dry_run_incomplete {
+            return Err(HandlingError::NeedsRows(Default::default()));
+        }
+        Ok(Handled::default())
+    };
+    let is_stopped = || {
+        let message = trusted(handler);
+        let now = std::process::id().into();
+        let result = supervised(&Handling { now, ..handling(&message, Waiter::Caller, true) });
+        matches!(result, Err(HandlingError::NeedsRows(_)))
+    };
+    // A busy host may give the process no sandbox for a while.
+    let began = Instant::now();
+    while !is_stopped() {
+        assert!(began.elapsed() < Duration::from_secs(30), "the real run passes its dry run");
+    }
 }

@@ -141,3 +141,37 @@ fn round_trip<T: Serialize + DeserializeOwned>(what: &str, value: &T) -> Result<
         .and_then(|bytes| decode_exactly::<T>(&bytes).map_err(|why| why.text))
         .map_err(|why| format!("its {what} cannot be encoded: {why}"))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde::Deserialize;
+
+    #[derive(Default, Serialize, Deserialize)]
+    struct Inbox;
+    #[derive(Serialize, Deserialize)]
+    struct Put;
+
+    impl Handle<Put> for Inbox {
+        type Reply = Option<String>;
+        fn handle(&mut self, _: Put, cx: &mut Cx<Self>) -> Option<String> {
+            if cx.room().entries == 0 {
+                cx.postpone("no room".to_owned());
+            }
+            assert!(!cx.is_dry_run_incomplete());
+            cx.failure().map(str::to_owned)
+        }
+    }
+
+    crate::entity!(Inbox as "inbox": Put);
+
+    #[test]
+    fn a_handler_sees_the_room_and_the_failure_of_its_test() {
+        let mut test = HandlerTest::new("a", Inbox);
+        assert_eq!(test.handle(Put).unwrap().0, None);
+        test.failure = Some("why".to_owned());
+        assert_eq!(test.handle(Put).unwrap().0, test.failure);
+        test.room.entries = 0;
+        assert_eq!(test.handle(Put).err().unwrap(), "no room");
+    }
+}

@@ -260,7 +260,7 @@ pub(super) fn stored_message<'a>(
         span: outgoing.delivery.span,
         failures: Some(failures),
         is_last_try: failures >= BACKOFF.len() as u64,
-        is_from_itself: from == Some(&outgoing.to),
+        backlog: None,
         asker,
     }
 }

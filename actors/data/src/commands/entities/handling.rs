@@ -4,7 +4,7 @@ use super::{
     claims::claim_new_jobs,
     effects::add_effects,
     idempotency,
-    limits::{self, Draining},
+    limits::{self, Backlog},
     tables,
 };
 use crate::{
@@ -33,8 +33,8 @@ pub(super) struct Incoming<'a> {
     pub(super) failures: Option<u64>,
     /// Whether a failure ends the message, as an error or a dead letter.
     pub(super) is_last_try: bool,
-    /// Whether the message is from the entity's own outbox, and so holds up the later ones to itself.
-    pub(super) is_from_itself: bool,
+    /// `None` if all outgoing messages of the entity can leave while this message waits.
+    pub(super) backlog: Option<Backlog<'a>>,
     pub(super) asker: Option<Asker<'a>>,
 }
 
@@ -201,8 +201,8 @@ fn call_handler(
     let writes_rows = handled.rows.has_writes();
     let messages = handled.outbox.len();
     add_effects(exec, &mut next, incoming, handled)?;
-    let draining = Draining { added: messages, blocked: incoming.is_from_itself.then_some(key) };
-    if let Some(excess) = limits::excess(&next, draining, bytes_max) {
+    let backlog = incoming.backlog.unwrap_or_else(|| Backlog::of(key, entity));
+    if let Some(excess) = backlog.excess(&next, bytes_max) {
         return refused(excess);
     }
     claim_new_jobs(exec, &mut next, messages);

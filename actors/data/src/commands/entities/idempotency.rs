@@ -9,12 +9,15 @@
 
 use super::{
     handling::{load, store},
-    limits::exceeded_size,
+    limits::{Backlog, exceeded_size},
     repetition::{Earlier, byte_digest},
 };
 use crate::{
     commands::execution::{Execution, Stop},
-    entity::{FailureKind, Invocation, Refusal, field_digest::FieldDigest, producer},
+    entity::{
+        FailureKind, HandlerRefusal, Invocation, Refusal, RefusalCause, field_digest::FieldDigest,
+        producer,
+    },
     frame::Frame,
     types::{
         KeyData, LiveKey,
@@ -103,7 +106,10 @@ fn row_id(id: &Bytes) -> Bytes {
 /// Executes [`producer::cancel`].
 pub(super) fn cancel(exec: &mut Execution, key: &[u8], id: &Bytes) -> Result<Frame, Stop> {
     match find(exec, key, id)? {
-        None => insert(exec, key, id, DIGEST_CANCELLED, b"").map(|()| Frame::Int(1)),
+        None => {
+            let backlog = Backlog::of(key, &*load(exec, key)?);
+            insert(exec, backlog, id, DIGEST_CANCELLED, b"").map(|()| Frame::Int(1))
+        }
         Some((DIGEST_CANCELLED, _)) => Ok(Frame::Int(0)),
         Some((DIGEST_REPLY_DROPPED, _)) => Err(producer::REPLY_DROPPED.into()),
         Some((_, reply)) => Ok(Frame::bulk(&reply)),
@@ -137,27 +143,28 @@ pub(super) fn earlier_reply(
 
 pub(super) fn remember(
     exec: &mut Execution,
-    key: &[u8],
+    backlog: Backlog<'_>,
     id: &Bytes,
     messages: &[Invocation],
     reply: &[u8],
 ) -> Result<(), Stop> {
     // A producer never reuses an id, so its record needs no digest.
     if producer::of(id).is_some() {
-        return insert(exec, key, id, 0, reply);
+        return insert(exec, backlog, id, 0, reply);
     }
     let fields = FieldDigest::of_messages(messages);
     let stored = fields.and_then(|fields| fields.appended_to_reply(reply));
-    insert(exec, key, id, byte_digest(messages), stored.as_deref().unwrap_or(reply))
+    insert(exec, backlog, id, byte_digest(messages), stored.as_deref().unwrap_or(reply))
 }
 
 fn insert(
     exec: &mut Execution,
-    key: &[u8],
+    backlog: Backlog<'_>,
     id: &Bytes,
     mut digest: u64,
     mut reply: &[u8],
 ) -> Result<(), Stop> {
+    let key = backlog.key;
     let now = exec.wall();
     let mut entity = Rc::unwrap_or_clone(load(exec, key)?);
     entity.drop_expired_records(now)?;
@@ -199,7 +206,13 @@ fn insert(
         entity.idempotency.push_back(record);
     }
     if let Some(why) = exceeded_size(&entity, exec.value_bytes_max()) {
-        return Err(format!("ERR {why}").into());
+        let error = match backlog.excess(&entity, exec.value_bytes_max()) {
+            Some((why, cause @ RefusalCause::Full)) => {
+                HandlerRefusal::at(key, why, cause).error.to_string()
+            }
+            _ => format!("ERR {why}"),
+        };
+        return Err(error.into());
     }
     store(exec, key, entity)
 }

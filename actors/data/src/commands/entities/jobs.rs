@@ -6,14 +6,15 @@ use super::{
     dead_letters,
     delivery::{TryMode, describe, is_decline, stored_message, try_message},
     effects::span_of_write,
-    handling::{Incoming, load, store},
-    limits::exceeded_limit,
+    handling::{Incoming, has_fallback, load, store},
+    limits::{Backlog, exceeded_limit},
 };
 use crate::{
     commands::execution::{CommandResult, Execution, Stop},
     common::{args::SYNTAX, error_code::ErrorCode, failure::STORED_CHARS_MAX, number::integer},
     entity::{
-        DeadLetter, DeadLetterPayload, DeliveryKind, DeliveryOutcome, DeliveryReport, SpanId,
+        DeadLetter, DeadLetterPayload, DeliveryKind, DeliveryOutcome, DeliveryReport,
+        HandlerRefusal, RefusalCause, SpanId,
         jobs::{self, JobEnd, JobRequest, LeasedJob, STORED_ANSWER, answer_body},
     },
     frame::Frame,
@@ -318,27 +319,45 @@ pub(super) fn answer_entity(
     let answer = close(&mut entity, key, job, body.clone()).ok_or("ERR the job is not open")?;
     let mut letter = describe(exec, key, &answer);
     // Like a client's message, the answer is suspect only if its request is repeated.
-    let incoming = Incoming { failures: None, ..stored_message(&answer, None) };
+    let mut incoming = Incoming { failures: None, ..stored_message(&answer, None) };
     let entity = Rc::new(entity);
-    let result = try_message(exec, Ok(entity.clone()), &incoming, TryMode::Tentative);
-    let entity = Rc::unwrap_or_clone(entity);
-    match result {
-        Ok(Ok((next, _))) => {
-            store(exec, key, next.unwrap_or(entity))?;
-            return Ok(DeliveryReport { outcome: DeliveryOutcome::Handled, letter });
+    loop {
+        let mut is_full = false;
+        match try_message(exec, Ok(entity.clone()), &incoming, TryMode::Tentative) {
+            Ok(Ok((next, _))) => {
+                store(exec, key, next.unwrap_or_else(|| Rc::unwrap_or_clone(entity)))?;
+                return Ok(DeliveryReport { outcome: DeliveryOutcome::Handled, letter });
+            }
+            Ok(Err(refusal)) => {
+                is_full = refusal.cause == RefusalCause::Full;
+                letter.reason = refusal.error.shortened();
+            }
+            Err(stop) if is_decline(&stop) => {
+                letter.reason = "it waits for another node".to_owned()
+            }
+            Err(stop) => return Err(stop),
         }
-        Ok(Err(refusal)) => letter.reason = refusal.error.shortened(),
-        Err(stop) if is_decline(&stop) => letter.reason = "it waits for another node".to_owned(),
-        Err(stop) => return Err(stop),
-    }
-    let is_stored = |it: &OutgoingMessage| it.answer == STORED_ANSWER;
-    let room = exec.value_bytes_max().saturating_sub(body.len() + 2 * key.len() + MESSAGE_BYTES);
-    if entity.outbox.iter().any(is_stored) && exceeded_limit(&entity, room).is_some() {
-        // The earlier answers will free the space, and the worker repeats this one.
-        return Err("BUSY - not applied: earlier answers wait in the entity".into());
+        let mut next = StoredEntity::clone(&entity);
+        next.outbox.push_back(answer.clone());
+        let Some((why, cause)) = Backlog::of(key, &entity).excess(&next, exec.value_bytes_max())
+        else {
+            store(exec, key, next)?;
+            return Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter });
+        };
+        if cause == RefusalCause::Full {
+            // The job keeps its result, and its worker repeats the answer.
+            return Err(HandlerRefusal::at(key, why, cause).error.to_string().into());
+        }
+        if is_full {
+            return Err(letter.reason.into());
+        }
+        if incoming.is_last_try || !has_fallback(exec, key, incoming.message) {
+            break;
+        }
+        incoming.is_last_try = true;
     }
     let short = answer_body(job, JobEnd::ResultLost, b"its answer does not fit the entity", tries);
-    keep(exec, key, entity, answer, short)?;
+    keep(exec, key, Rc::unwrap_or_clone(entity), answer, short)?;
     Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter })
 }
 

@@ -25,6 +25,7 @@ use crate::commands::execution::Stop;
 use crate::entity::jobs::{ANSWER, FINISH};
 use crate::entity::leases::{CLAIMS, CLOSE, LEASE};
 use crate::entity::pause::RESUME;
+use crate::entity::postponement::RECEIVERS;
 use crate::entity::subscriptions::CONSUME;
 use crate::entity::topics::{MESSAGES, PUBLISH, is_topic};
 use crate::entity::{Decline, HandlerRefusal, RefusalCause};
@@ -45,7 +46,8 @@ use crate::{
 };
 use bytes::Bytes;
 use handling::{Incoming, handle, load, store};
-use std::rc::Rc;
+use limits::Backlog;
+use std::{collections::BTreeMap, rc::Rc};
 
 pub(crate) const GROUP: &str = "entity";
 /// The index of the message name among the arguments.
@@ -73,6 +75,8 @@ pub(crate) const COMMANDS: &[CommandSpec<CommandHandler>] = &[
         .about(GROUP, "-", "Returns an entity's claimed jobs."),
     writer(DELIVER, -2, outbox::deliver).flags(&["write", "movablekeys"])
         .about(GROUP, "-", "Delivers outgoing messages."),
+    reader(RECEIVERS, 2, outbox::receivers).deterministic()
+        .about(GROUP, "-", "Returns the receivers of an entity's outgoing messages."),
     writer(PUBLISH, 4, topics::publish).about(GROUP, "-", "Appends a message to a topic."),
     reader(MESSAGES, 3, topics::messages).about(GROUP, "-", "Returns a topic's next messages."),
     writer(CONSUME, -5, subscriptions::consume)
@@ -103,8 +107,12 @@ fn ask(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     {
         return Ok(Frame::bulk(&reply));
     }
+    let mut backlogs = BTreeMap::new();
     let mut replies = Vec::with_capacity(messages.len());
     for Invocation { span, key, message, body, form, .. } in &messages {
+        let entity = load(exec, key)?;
+        // The effects of an atomic call's earlier messages cannot leave before it commits.
+        let backlog = *backlogs.entry(key).or_insert_with(|| Backlog::of(key, &entity));
         let incoming = Incoming {
             key,
             message,
@@ -113,10 +121,9 @@ fn ask(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
             span: *span,
             failures: None,
             is_last_try: true,
-            is_from_itself: false,
+            backlog: Some(backlog),
             asker: None,
         };
-        let entity = load(exec, key)?;
         let (next, reply) = handle(exec, &entity, &incoming)?.map_err(|it| stop_at(exec, it))?;
         drop(entity);
         if let Some(next) = next {
@@ -126,8 +133,10 @@ fn ask(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     }
     let is_atomic = args.first().is_some_and(|name| name == ATOMIC);
     let reply = if is_atomic { packed::pack(&replies) } else { replies.swap_remove(0).into() };
-    if let Some(id) = id {
-        idempotency::remember(exec, &first.key, id, &messages, &reply)?;
+    if let Some(id) = id
+        && let Some(backlog) = backlogs.remove(&first.key)
+    {
+        idempotency::remember(exec, backlog, id, &messages, &reply)?;
     }
     Ok(Frame::Bulk(reply))
 }

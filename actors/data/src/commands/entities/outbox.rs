@@ -4,8 +4,8 @@
 
 use super::{
     arity_error,
-    handling::{answer_to, is_known, load, store},
-    limits::{Draining, excess},
+    handling::{Incoming, answer_to, has_fallback, is_known, load, store},
+    limits::Backlog,
 };
 use super::{
     delivery::{TryMode, backoff, describe, give_up, is_decline, stored_message, try_message},
@@ -18,6 +18,7 @@ use crate::{
         self, DeadLetter, DeliveryKind, DeliveryOutcome, DeliveryReport, HandlerRefusal,
         RefusalCause, SpanId, heads,
         jobs::{self, JobRequest},
+        postponement::{self, Receiver, Wait},
     },
     frame::Frame,
     types::entity::{DeliveryState, OutgoingMessage, StoredEntity},
@@ -34,7 +35,7 @@ use crate::{
 use bytes::Bytes;
 use std::rc::Rc;
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
@@ -48,8 +49,6 @@ pub(super) const TIME_MAX: Duration = Duration::from_millis(80);
 const READ_GROUP: usize = 64;
 /// How many batches are tried while their receivers need a newer program.
 const SELECTIONS_MAX: usize = 4;
-/// Milliseconds after which a postponed message is tried again.
-const POSTPONEMENT: u64 = 100;
 
 #[derive(Clone, Copy)]
 struct Options<'a> {
@@ -58,6 +57,7 @@ struct Options<'a> {
     is_declared: bool,
     /// The receivers whose messages the command leaves alone.
     excluded: &'a BTreeSet<Bytes>,
+    waits: &'a BTreeMap<SpanId, Wait>,
 }
 
 pub(super) fn deliver(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
@@ -67,14 +67,14 @@ pub(super) fn deliver(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
     // The other nodes have declined only the first message to each receiver.
     let limit = if mode == TryMode::Forced { 1 } else { limit };
     let mut excluded = BTreeSet::new();
-    if heads::are_named(options) {
+    if let Some(named) = heads::named(options) {
         let sender = load(exec, key)?;
-        let others =
-            sender.outbox_heads().filter(|(_, it)| !heads::include(options, it.delivery.span));
+        let others = sender.outbox_heads().filter(|(_, it)| !named.contains(&it.delivery.span));
         excluded.extend(others.map(|(_, it)| it.to.clone()));
     }
     let is_declared = options.contains(&entity::DECLARED);
-    let options = Options { limit, mode, is_declared, excluded: &excluded };
+    let waits = &postponement::waits(options);
+    let options = Options { limit, mode, is_declared, excluded: &excluded, waits };
     let mut blocked = BTreeSet::new();
     let mut decline = Stop::Unsupported;
     for _ in 0..SELECTIONS_MAX {
@@ -124,7 +124,7 @@ fn read_receivers(
 fn deliver_batch(
     exec: &mut Execution,
     key: &Bytes,
-    Options { limit, mode, is_declared, excluded }: Options<'_>,
+    Options { limit, mode, is_declared, excluded, waits }: Options<'_>,
     blocked: &mut BTreeSet<Bytes>,
 ) -> CommandResult {
     let sender = Rc::unwrap_or_clone(load(exec, key)?);
@@ -135,7 +135,8 @@ fn deliver_batch(
         positions.truncate(count_read(exec, &sender, &positions).max(count_min));
     }
     positions.truncate(read_receivers(exec, &sender, &positions)?);
-    let mut batch = Batch { key, sender, mode, served: BTreeSet::new(), bytes: 0, must_end: false };
+    let mut batch =
+        Batch { key, sender, mode, waits, served: BTreeSet::new(), bytes: 0, must_end: false };
     let began = (exec.context().entities.waiter() != Waiter::Unlimited).then(Instant::now);
     let (mut reports, mut removed) = (Vec::new(), 0);
     let mut decline = Stop::Unsupported;
@@ -176,11 +177,37 @@ fn deliver_batch(
         }
     }
     if !reports.is_empty() {
+        drop_excess_backoffs(exec, &mut batch.sender);
         store(exec, key, batch.sender)?;
     } else if !blocked.is_empty() {
         return Err(decline);
     }
     Ok(Frame::Array(reports))
+}
+
+/// Release 0.7.0 counts the backoffs toward the limit, and could not rewrite a record beyond it. The
+/// messages are then tried without their pauses.
+fn drop_excess_backoffs(exec: &Execution, sender: &mut StoredEntity) {
+    if exec.context().entities.forbids_leases()
+        && sender
+            .size_above(exec.value_bytes_max().saturating_sub(sender.backoff_bytes()))
+            .is_some()
+    {
+        sender.outbox.iter_mut().for_each(|outgoing| outgoing.not_before = 0);
+    }
+}
+
+/// Executes [`postponement::read_receivers`].
+pub(super) fn receivers(exec: &mut Execution, args: &[Bytes]) -> CommandResult {
+    let [_, key] = args else { return Err(arity_error(args).into()) };
+    let sender = load(exec, key)?;
+    let heads = sender.outbox_heads().map(|(_, it)| it);
+    let receivers = heads.filter(|it| !entity::is_global(&it.to) && !entity::is_sink(&it.to));
+    let receivers = receivers.map(|it| Receiver {
+        key: it.to.clone(),
+        is_awaited: it.not_before != 0 && !sender.is_paused,
+    });
+    Ok(Frame::Array(receivers.map(Receiver::into_frame).collect()))
 }
 
 /// Returns the positions of a batch's messages. A message that this node does not know is tried
@@ -220,6 +247,7 @@ struct Batch<'a> {
     key: &'a Bytes,
     sender: StoredEntity,
     mode: TryMode,
+    waits: &'a BTreeMap<SpanId, Wait>,
     /// The entities that have handled a message.
     served: BTreeSet<Bytes>,
     bytes: usize,
@@ -266,8 +294,7 @@ impl Batch<'_> {
             return Ok(Some(DeliveryReport { outcome: DeliveryOutcome::Handled, letter }));
         };
         letter.reason = refusal.error.shortened();
-        after_refusal(exec, (self.key, &mut self.sender), (index, outgoing), &refusal, letter)
-            .map(Some)
+        self.after_refusal(exec, (index, outgoing), &refusal, letter).map(Some)
     }
 
     fn handle(
@@ -279,7 +306,11 @@ impl Batch<'_> {
         let receiver =
             if to == self.key { Ok(Rc::new(self.sender.clone())) } else { load(exec, to) };
         self.bytes += receiver.as_ref().map_or(0, |it| it.state.len());
-        let incoming = stored_message(outgoing, Some(self.key));
+        let mut backlog = None;
+        if to == self.key {
+            backlog = Some(Backlog::of(to, &self.sender).behind(to));
+        }
+        let incoming = Incoming { backlog, ..stored_message(outgoing, Some(self.key)) };
         let result = try_message(exec, receiver, &incoming, self.mode)?;
         if let Ok((Some(next), _)) = &result {
             self.bytes += next.changed_row_bytes();
@@ -287,9 +318,7 @@ impl Batch<'_> {
         match result {
             Err(refusal) => return Ok(Some(refusal)),
             Ok((None, reply)) if outgoing.kind == DeliveryKind::Ask => {
-                return Ok(
-                    keep_answer(exec, self.key, &mut self.sender, outgoing, Ok(&reply)).err()
-                );
+                return self.answer_look(exec, outgoing, &reply);
             }
             Ok((None, _)) => {}
             Ok((Some(next), _)) if to == self.key => {
@@ -308,6 +337,90 @@ impl Batch<'_> {
         }
         Ok(None)
     }
+
+    /// Gives the sender the reply of a read-only handler, which cannot store it at its own entity.
+    fn answer_look(
+        &mut self,
+        exec: &mut Execution,
+        look: &OutgoingMessage,
+        reply: &[u8],
+    ) -> Result<Option<HandlerRefusal>, Stop> {
+        let mut answer = self.answer(look, Ok(reply));
+        let Err(refusal) = self.keep(exec, look, answer.clone()) else { return Ok(None) };
+        // The messages behind the look may fill the record, and the handler may need no space there.
+        answer.delivery.failures = look.delivery.failures;
+        if refusal.cause != RefusalCause::Full && self.handle(exec, &answer)?.is_none() {
+            return Ok(None);
+        }
+        Ok(Some(refusal))
+    }
+
+    fn answer(&self, ask: &OutgoingMessage, result: Result<&[u8], &str>) -> OutgoingMessage {
+        let from = entity::names(&ask.to).map_or("", |(_, name)| name);
+        let span = ask.delivery.span;
+        let delivery = DeliveryState { span: span.child(0), parent: span, failures: 0 };
+        OutgoingMessage { delivery, ..answer_to((self.key, &ask.answer), from, &ask.body, result) }
+    }
+
+    /// Stores the answer to an ask in the sender's own outbox, if it fits.
+    fn keep(
+        &mut self,
+        exec: &Execution,
+        ask: &OutgoingMessage,
+        answer: OutgoingMessage,
+    ) -> Result<(), HandlerRefusal> {
+        let backlog = Backlog::of(self.key, &self.sender).behind(&ask.to);
+        self.sender.outbox.push_back(answer);
+        let Some((why, cause)) = backlog.excess(&self.sender, exec.value_bytes_max()) else {
+            return Ok(());
+        };
+        self.sender.outbox.pop_back();
+        Err(HandlerRefusal::at(self.key, format_args!("an answer does not fit: {why}"), cause))
+    }
+
+    /// Updates the sender of a refused message, which has been removed from its outbox at `index`.
+    fn after_refusal(
+        &mut self,
+        exec: &mut Execution,
+        (index, outgoing): (usize, OutgoingMessage),
+        refusal: &HandlerRefusal,
+        mut letter: DeadLetter,
+    ) -> Result<DeliveryReport, Stop> {
+        let delivery = outgoing.delivery;
+        let wait = self.waits.get(&delivery.span).copied().unwrap_or_default();
+        let is_ask = outgoing.kind == DeliveryKind::Ask;
+        let is_final_answer = is_ask && refusal.cause == RefusalCause::Deliberate;
+        let may_wait = !wait.is_deadlocked || has_fallback(exec, &outgoing.to, &outgoing.message);
+        let mut is_postponed = false;
+        if refusal.cause == RefusalCause::Full {
+            is_postponed = may_wait;
+            if !may_wait {
+                letter.reason.push_str("; it has waited for an hour in a cycle of full entities");
+            }
+        } else if !is_final_answer && let Some(pause) = backoff(delivery, refusal) {
+            let delivery = DeliveryState { failures: delivery.failures + 1, ..delivery };
+            let not_before = exec.wall() + pause;
+            self.sender.outbox.insert(index, OutgoingMessage { not_before, delivery, ..outgoing });
+            return Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter });
+        }
+        if is_ask && !is_postponed {
+            match self.keep(exec, &outgoing, self.answer(&outgoing, Err(&letter.reason))) {
+                Ok(()) if is_final_answer => {
+                    return Ok(DeliveryReport { outcome: DeliveryOutcome::Refused, letter });
+                }
+                // A retry would contradict the answer.
+                Ok(()) => letter.forbid_retry(),
+                Err(it) if it.cause == RefusalCause::Full && may_wait => is_postponed = true,
+                Err(_) => letter.reason.push_str("; the sender is too large to take this answer"),
+            }
+        }
+        if is_postponed {
+            let not_before = wait.next_try(delivery.span, exec.wall());
+            self.sender.outbox.insert(index, OutgoingMessage { not_before, ..outgoing });
+            return Ok(DeliveryReport { outcome: DeliveryOutcome::Postponed, letter });
+        }
+        give_up(exec, self.key, letter)
+    }
 }
 
 fn publish(
@@ -319,67 +432,4 @@ fn publish(
         Err(Stop::Error(text)) => Ok(Some(HandlerRefusal::of_error(&text))),
         result => result.map(|_| None),
     }
-}
-
-/// Stores the answer to an ask in the outbox of its own sender, because the receiver writes nothing.
-fn keep_answer(
-    exec: &Execution,
-    key: &Bytes,
-    sender: &mut StoredEntity,
-    ask: &OutgoingMessage,
-    result: Result<&[u8], &str>,
-) -> Result<(), HandlerRefusal> {
-    let from = entity::names(&ask.to).map_or("", |(_, name)| name);
-    let answer = answer_to((key, &ask.answer), from, &ask.body, result);
-    let span = ask.delivery.span;
-    let delivery = DeliveryState { span: span.child(0), parent: span, failures: 0 };
-    sender.outbox.push_back(OutgoingMessage { delivery, ..answer });
-    let draining = Draining { added: 1, blocked: Some(&ask.to) };
-    let Some((why, cause)) = excess(sender, draining, exec.value_bytes_max()) else {
-        return Ok(());
-    };
-    sender.outbox.pop_back();
-    let (type_name, name) = entity::names(key).unwrap_or_default();
-    let why = format_args!("an answer does not fit: {why}");
-    Err(HandlerRefusal::new(type_name, name, why, cause))
-}
-
-/// Updates the sender of a refused message, which has been removed from its outbox at `index`.
-fn after_refusal(
-    exec: &mut Execution,
-    (key, sender): (&Bytes, &mut StoredEntity),
-    (index, outgoing): (usize, OutgoingMessage),
-    refusal: &HandlerRefusal,
-    mut letter: DeadLetter,
-) -> Result<DeliveryReport, Stop> {
-    let delivery = outgoing.delivery;
-    let is_ask = outgoing.kind == DeliveryKind::Ask;
-    let is_final_answer = is_ask && refusal.cause == RefusalCause::Deliberate;
-    let mut is_full = refusal.cause == RefusalCause::Full;
-    if !is_full
-        && !is_final_answer
-        && let Some(pause) = backoff(delivery, refusal)
-    {
-        let delivery = DeliveryState { failures: delivery.failures + 1, ..delivery };
-        let not_before = exec.wall() + pause;
-        sender.outbox.insert(index, OutgoingMessage { not_before, delivery, ..outgoing });
-        return Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter });
-    }
-    if is_ask && !is_full {
-        match keep_answer(exec, key, sender, &outgoing, Err(&letter.reason)) {
-            Ok(()) if is_final_answer => {
-                return Ok(DeliveryReport { outcome: DeliveryOutcome::Refused, letter });
-            }
-            // A retry would contradict the answer.
-            Ok(()) => letter.forbid_retry(),
-            Err(HandlerRefusal { cause: RefusalCause::Full, .. }) => is_full = true,
-            Err(_) => letter.reason.push_str("; the sender is too large to take this answer"),
-        }
-    }
-    if is_full {
-        let not_before = exec.wall() + POSTPONEMENT;
-        sender.outbox.insert(index, OutgoingMessage { not_before, ..outgoing });
-        return Ok(DeliveryReport { outcome: DeliveryOutcome::Postponed, letter });
-    }
-    give_up(exec, key, letter)
 }

@@ -95,9 +95,12 @@ impl StoredEntity {
     pub(crate) fn size(&self) -> usize {
         let mut to = Packer::default();
         self.write_to(&mut to);
+        to.into_bytes().len().saturating_sub(self.backoff_bytes())
+    }
+
+    pub(crate) fn backoff_bytes(&self) -> usize {
         let further_bytes = |it: &OutgoingMessage| it.not_before.checked_ilog2().unwrap_or(0) / 7;
-        let backoffs = self.outbox.iter().map(|it| further_bytes(it).min(BACKOFF_BYTES) as usize);
-        to.into_bytes().len().saturating_sub(backoffs.sum())
+        self.outbox.iter().map(|it| further_bytes(it).min(BACKOFF_BYTES) as usize).sum()
     }
 
     pub(crate) fn write_to(&self, to: &mut Packer) {
