@@ -169,6 +169,17 @@ fn a_message_with_a_fallback_outlasts_a_deadlock() {
 }
 
 #[test]
+fn a_deadlocked_ask_of_a_run_ends_only_with_its_answer() {
+    let mut keys = keys();
+    let ask = OutgoingMessage { message: "Postpone".into(), ..look("plain/b", "", "Append") };
+    keys.post("run/a", ask);
+    keys.post("run/a", message("plain/c", "Length", &"x".repeat(2_000)));
+    keys.exhaust("run/a");
+    keys.deliver_after("run/a", Wait { millis: HOUR, is_deadlocked: true });
+    assert_eq!((keys.entity("run/a").outbox.len(), keys.dead_letters().len()), (2, 0));
+}
+
+#[test]
 fn a_full_subscriber_keeps_its_cursor() {
     let mut keys = keys();
     let topic = Bytes::from("@topic/t/a");

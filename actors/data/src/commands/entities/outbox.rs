@@ -404,7 +404,10 @@ impl Batch<'_> {
             return Ok(DeliveryReport { outcome: DeliveryOutcome::Failed, letter });
         }
         if is_ask && !is_postponed {
-            match self.keep(exec, &outgoing, self.answer(&outgoing, Err(&letter.reason))) {
+            let answer = self.answer(&outgoing, Err(&letter.reason));
+            // A run would wait for ever for an ask that has ended without an answer.
+            let may_wait = may_wait || has_fallback(exec, self.key, &answer.message);
+            match self.keep(exec, &outgoing, answer) {
                 Ok(()) if is_final_answer => {
                     return Ok(DeliveryReport { outcome: DeliveryOutcome::Refused, letter });
                 }
