@@ -91,7 +91,7 @@ fn a_burst_through_a_full_entity_drains_quickly() -> Result<(), Failure> {
     let is_postponed = |t: &Sim, name| stored(t, name).outbox.iter().any(|it| it.not_before > 0);
     until(&mut t, ms(1_000), |t| senders.iter().any(|sender| is_postponed(t, sender)))?;
     until(&mut t, ms(2_000), |t| count(t, "sink") == 8)?;
-    assert_eq!(t.dead_letters(), []);
+    assert!(t.spans().iter().all(|span| span.reason.is_empty()), "a try has failed");
     Ok(t.finish()?.assert_linearizable()?)
 }
 
@@ -139,7 +139,7 @@ fn outage(replication: Replication) -> Result<Sim, Failure> {
     t.restart(second).keep_disk();
     t.restart(third).keep_disk();
     until(&mut t, ms(20_000), |t| count(t, "sink") == 3)?;
-    assert_eq!(t.dead_letters(), []);
+    assert!(t.spans().iter().all(|span| span.reason.is_empty()), "a try has failed");
     Ok(t)
 }
 
@@ -154,6 +154,7 @@ fn a_cycle_of_full_entities_makes_a_dead_letter_after_an_hour() -> Result<(), Fa
     until(&mut t, Duration::from_mins(2), |t| {
         stored(t, "a").outbox.is_empty() && stored(t, "b").outbox.is_empty()
     })?;
-    assert!(t.dead_letters()[0].reason.contains("cycle of full entities"));
+    // A large dead letter is in a page, so only its span shows it.
+    assert!(t.spans().iter().any(|span| span.reason.contains("cycle of full entities")));
     Ok(())
 }
