@@ -138,6 +138,7 @@ macro_rules! controls {
         #[test]
         fn every_rule_has_a_control() {
             let all = Rule::ALL.iter().filter(|rule| !Rule::OF_JOBS.contains(rule));
+            let all = all.filter(|rule| !Rule::OF_WORKFLOWS.contains(rule));
             let needed: Vec<_> = all
                 .flat_map(|rule| rule.strategies().iter().map(|strategy| (*rule, *strategy)))
                 .collect();

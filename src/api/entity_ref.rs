@@ -42,6 +42,10 @@ impl<E: Entity> EntityRef<E> {
         self
     }
 
+    pub(super) fn without_once(&self) -> EntityRef<E> {
+        EntityRef { once: None, ..self.clone() }
+    }
+
     /// Limits how long a call waits, even if the cluster's `deadline` is longer.
     #[must_use]
     pub fn within(mut self, span: Duration) -> EntityRef<E> {

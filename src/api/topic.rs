@@ -9,7 +9,7 @@ use super::{
 };
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
-use simpledynamo_actors::entity::{Topic, exact_json};
+use simpledynamo_actors::entity::{Topic, publication};
 use simpledynamo_data::{
     common::failure::FailureKind,
     entity::topics::{self, TopicPage},
@@ -115,7 +115,7 @@ impl<M: Serialize + DeserializeOwned> Subscription<M> {
                 if position - 1 > self.position {
                     return Err(self.skip_to(position - 1));
                 }
-                let message = exact_json(json).map(|message| (position, message));
+                let message = publication(json).map(|message| (position, message));
                 self.buffer.pop_front();
                 self.position = position;
                 return message.map_err(|why| SubscriptionError::Undecodable { position, why });

@@ -314,6 +314,13 @@ fn a_subscribed_program_reads_a_subset_only_if_it_declares_that() {
     assert!(
         matches!(error, SubscriptionError::Undecodable { why, .. } if why.contains("`address`"))
     );
+
+    // Release 0.7.0 has stored the plain JSON.
+    let json = serde_json::to_vec(&new::parcel()).unwrap();
+    let key = new::PARCELS.key("a");
+    let publish = simpledynamo_data::entity::topics::publish(&key, 10, &json);
+    t.ask_key(simpledynamo::types::NodeId(NEW_NODE), key, publish).unwrap();
+    assert_eq!(t.block_on(parcels.next()).unwrap().unwrap().0, 2);
 }
 
 #[derive(Default, Serialize, Deserialize)]

@@ -61,6 +61,8 @@ mod support;
 #[path = "../../actors/tests/fixtures/versions.rs"]
 #[allow(dead_code, reason = "the simulations deploy the other versions")]
 mod versions;
+mod workflow_scenes;
+mod workflow_seeds;
 mod workflows;
 
 const IDS: [u32; 5] = [5554, 5556, 5558, 5560, 5562];

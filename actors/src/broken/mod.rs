@@ -296,6 +296,20 @@ rules! {
     LateStartRenews,
     /// A restore keeps the leases of running tries. Disabled: it deletes each key first.
     LeasesOutlastRestore,
+    /// A replay has effects only after it has reproduced its journal. Disabled: it may differ.
+    JournalReproduced,
+    /// Signals and deadlines have one order. Disabled: a passed deadline comes first.
+    EventsOrdered,
+    /// A signal stays until the function takes it. Disabled: its offer removes it.
+    OnlyAwaitedTaken,
+    /// A step that does not fit the outbox stays unsent. Disabled: it is sent.
+    UnsentStepsWait,
+    /// A shielded step waits for the stopped steps before it. Disabled: it is sent at once.
+    CompensationWaits,
+    /// A run refuses a start with another input. Disabled: it ignores the input.
+    KeyHasOneInput,
+    /// A child is cancelled when its last waiter leaves. Disabled: when any does.
+    ChildHasOwners,
 }
 
 impl Rule {
@@ -311,6 +325,17 @@ impl Rule {
         Rule::ExpiryConditional,
         Rule::LateStartRenews,
         Rule::LeasesOutlastRestore,
+    ];
+
+    /// The same for the rules of workflows.
+    pub const OF_WORKFLOWS: [Rule; 7] = [
+        Rule::JournalReproduced,
+        Rule::EventsOrdered,
+        Rule::OnlyAwaitedTaken,
+        Rule::UnsentStepsWait,
+        Rule::CompensationWaits,
+        Rule::KeyHasOneInput,
+        Rule::ChildHasOwners,
     ];
 
     /// Returns the replication strategies that depend on the rule.
@@ -412,6 +437,13 @@ impl Rule {
             | Rule::ExpiryConditional
             | Rule::LateStartRenews
             | Rule::LeasesOutlastRestore
+            | Rule::JournalReproduced
+            | Rule::EventsOrdered
+            | Rule::OnlyAwaitedTaken
+            | Rule::UnsentStepsWait
+            | Rule::CompensationWaits
+            | Rule::KeyHasOneInput
+            | Rule::ChildHasOwners
             | Rule::LivesCompared => &[Replication::Quorum, Replication::Chain],
             Rule::TailConfirms
             | Rule::RegisterDecides

@@ -47,7 +47,7 @@ pub struct Cx<E: ?Sized> {
 /// A log line is cut to this many characters.
 const LINE_CHARS_MAX: usize = 1_000;
 
-fn millis(span: Duration) -> u64 {
+pub(super) fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -119,11 +119,8 @@ impl<E: Entity> Cx<E> {
         self.effects.outbox.push(OutgoingMessage { answer: answer.into(), ..outgoing });
     }
 
-    /// Sends a message of the type `T` to an entity that has it too, such as another workflow's run.
-    pub(super) fn send_to<T: Takes<M>, M: Serialize>(&mut self, stored_key: &str, message: &M) {
-        let Some(body) = self.encoded(super::body::<T, M>(message)) else { return };
-        let (to, message) = (stored_key.to_owned().into(), T::MESSAGE.into());
-        self.push(OutgoingMessage { to, message, body, ..OutgoingMessage::default() });
+    pub(super) fn outgoing(&mut self) -> &mut [OutgoingMessage] {
+        &mut self.effects.outbox
     }
 
     pub(super) fn push(&mut self, outgoing: OutgoingMessage) {
@@ -226,12 +223,7 @@ impl<E: Entity> Cx<E> {
         self.start_encoded_job(job.name(), input, <E as Takes<JobAnswer<O>>>::MESSAGE)
     }
 
-    pub(super) fn start_encoded_job(
-        &mut self,
-        name: &str,
-        input: Bytes,
-        answer: &'static str,
-    ) -> JobId {
+    fn start_encoded_job(&mut self, name: &str, input: Bytes, answer: &'static str) -> JobId {
         let Cx { key, now, seed, .. } = self;
         let position = self.effects.outbox.len();
         // `jobs::sender` expects three numbers after the entity's key.
@@ -335,28 +327,29 @@ impl<E: Entity> Cx<E> {
 
     /// Refuses the message because this entity is full. A stored message waits without counting a
     /// try, and a client gets `Busy`.
-    #[allow(dead_code, reason = "for the workflow engine")]
     pub(super) fn postpone(&mut self, why: String) {
         self.refusal.get_or_insert((why, RefusalCause::Full));
     }
 
     /// The space in the stored record. All zeros unless the message type has a fallback.
-    #[allow(dead_code, reason = "for the workflow engine")]
     pub(super) fn room(&self) -> Room {
         self.room
     }
 
     /// In a fallback call, the reason why the first call has failed.
-    #[allow(dead_code, reason = "for the workflow engine")]
     pub(super) fn failure(&self) -> Option<&str> {
         self.failure.as_deref()
     }
 
     /// Whether the handler must read its rows instead of using a cache, and so stop where its dry
     /// run has stopped.
-    #[allow(dead_code, reason = "for the workflow engine")]
     pub(super) fn is_dry_run_incomplete(&self) -> bool {
         self.is_dry_run_incomplete
+    }
+
+    /// Refuses the message as `IdempotencyKeyReused`. `why` starts with the key.
+    pub(super) fn refuse_reused_key(&mut self, why: String) {
+        self.refusal.get_or_insert((why, RefusalCause::KeyReused));
     }
 
     /// Leaves the message to a node with a newer program.

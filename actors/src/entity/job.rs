@@ -76,7 +76,7 @@ impl JobId {
 
 impl fmt::Display for JobId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(jobs::names(self.0.as_bytes()).unwrap_or_default().1)
+        f.write_str(jobs::without_retry(jobs::names(self.0.as_bytes()).unwrap_or_default().1))
     }
 }
 
@@ -97,7 +97,8 @@ pub struct JobAnswer<O> {
 pub struct JobFailure {
     /// Why the job has ended.
     pub kind: JobFailureKind,
-    /// The error of the last try, or its first 1,000 characters. Empty after a cancellation.
+    /// The error of the last try, or its first 1,000 characters. After a cancellation, it is empty
+    /// unless a try has failed.
     pub reason: String,
     /// The tries that have begun.
     pub tries: u64,

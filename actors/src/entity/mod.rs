@@ -301,8 +301,8 @@ pub fn exact_value<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T, S
 
 /// Decodes a message of a topic, unless the type would drop a field that it uses.
 #[doc(hidden)]
-pub fn exact_json<M: Serialize + DeserializeOwned>(json: &[u8]) -> Result<M, String> {
-    encoding::read_json_exactly(json).map_err(|why| why.text)
+pub fn publication<M: Serialize + DeserializeOwned>(json: &[u8]) -> Result<M, String> {
+    topic::decode_publication(json).map_err(|why| why.text)
 }
 
 /// Declares an entity type and the messages that it accepts.

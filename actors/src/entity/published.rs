@@ -1,6 +1,6 @@
 //! The message with which a subscribed entity receives a publication.
 
-use super::{TopicGap, encoding};
+use super::{TopicGap, encoding::nested_error, topic::decode_publication};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::DeserializeOwned, ser};
 
 /// A message of a topic to which an entity has [subscribed](super::Cx::subscribe).
@@ -43,7 +43,7 @@ fn read_message<'de, M: Serialize + DeserializeOwned, D: Deserializer<'de>>(
         return <Result<M, TopicGap>>::deserialize(input);
     }
     match <Result<Vec<u8>, TopicGap>>::deserialize(input)? {
-        Ok(json) => encoding::decode_nested_json::<M, D::Error>(&json).map(Ok),
+        Ok(json) => decode_publication(&json).map(Ok).map_err(nested_error),
         Err(gap) => Ok(Err(gap)),
     }
 }

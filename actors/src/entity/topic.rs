@@ -2,7 +2,7 @@
 
 use super::{
     Unwritable,
-    encoding::checked_json,
+    encoding::{DecodeError, checked_json, read_json, read_json_exactly},
     message_types::{MessageTarget, RustType, declare_type},
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -66,6 +66,21 @@ impl<M: Serialize + DeserializeOwned> Topic<M> {
             || MessageTarget::of_key(&self.key(""), b""),
             RustType::without_decoder::<M>(),
         );
-        checked_json(message).map_err(Unwritable)
+        let mut json = checked_json(message).map_err(Unwritable)?;
+        if json.contains('{') {
+            json.push(EXACT_MARK.into());
+        }
+        Ok(json)
     }
+}
+
+/// Ends the JSON of a program's message that has fields. Release 0.7.0 has stored messages without
+/// it, whose readers may ignore fields.
+const EXACT_MARK: u8 = b' ';
+
+/// Decodes a message of a topic, unless the type would drop a field that its publisher uses.
+pub(super) fn decode_publication<M: Serialize + DeserializeOwned>(
+    json: &[u8],
+) -> Result<M, DecodeError> {
+    if json.ends_with(&[EXACT_MARK]) { read_json_exactly(json) } else { read_json(json) }
 }

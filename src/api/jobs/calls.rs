@@ -40,7 +40,8 @@ impl Call<'_> {
         let origin = Some(SpanOrigin::new(&(jobs::address(name) + id), job.span));
         let reports = Some(Arc::new(JobReports::new(id)));
         let ring = Ring { origin, reports, ..worker.ring.clone() };
-        let cx = JobCx { id: id.to_owned(), attempt: job.tries, ring, state: state.clone() };
+        let id = jobs::without_retry(id).to_owned();
+        let cx = JobCx { id, attempt: job.tries, ring, state: state.clone() };
         let call = JobCall { input: job.input, cx, timeout: policy.timeout };
         let RunningCall { mut end, thread } = worker.threads.call(function, call);
         let unfinished = tokio::select! {

@@ -11,6 +11,7 @@ use crate::{
     types::packed::{self, Packer},
 };
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -28,14 +29,15 @@ const FIELD_BYTES: usize = 8;
 const REPORT: u32 = 0x6a6f_6200;
 
 /// All occurrences of one field in a message.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 struct FieldHash {
     values: u32,
     /// Whether a type without the field would lose a value.
     is_used: bool,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// The journal of a workflow stores it without field names.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FieldDigest {
     /// By a hash of the field's name, whose lowest bit is zero.
     fields: BTreeMap<u32, FieldHash>,
@@ -53,6 +55,11 @@ impl FieldDigest {
         let field = self.fields.entry(stored_name(name)).or_default();
         field.values = field.values.wrapping_add((values >> 32) as u32);
         field.is_used |= is_used;
+    }
+
+    #[must_use]
+    pub fn field_count(&self) -> usize {
+        self.fields.len()
     }
 
     /// Whether the common fields have the same values, and all others are unused additions to one of
@@ -155,7 +162,8 @@ impl FieldDigest {
     }
 
     /// The inverse of [`FieldDigest::appended_to`].
-    pub(crate) fn removed_from(encoded: &[u8]) -> Option<(Vec<u8>, FieldDigest)> {
+    #[must_use]
+    pub fn removed_from(encoded: &[u8]) -> Option<(Vec<u8>, FieldDigest)> {
         let ([value, schema], digest) = FieldDigest::split_from(encoded)?;
         Some((schema::join(value, schema)?, digest))
     }

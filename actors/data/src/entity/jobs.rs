@@ -29,6 +29,7 @@ pub(crate) const FINISH: &str = "entity|finish";
 
 /// Precedes the name of a typed job in its key, so that no untyped function takes the job.
 pub const NAME_PREFIX: char = '@';
+const RETRY_SEPARATOR: char = '.';
 /// The name of the outgoing message that cancels a job.
 const CANCEL: &str = "Cancel";
 /// The [`answer`](OutgoingMessage::answer) of a job's answer in its entity's own outbox.
@@ -118,6 +119,19 @@ pub fn names(key: &[u8]) -> Option<(&str, &str)> {
 #[must_use]
 pub fn sender(id: &str) -> &str {
     id.rsplitn(4, '-').nth(3).unwrap_or(id)
+}
+
+/// The key of a job that a retried run starts again. The earlier job may still be closing its own.
+#[must_use]
+pub fn key_of_retry(key: &str, retry: u64) -> String {
+    format!("{}{RETRY_SEPARATOR}{retry}", without_retry(key))
+}
+
+/// A job's key or id without the suffix of [`key_of_retry`]. The job's function sees this id.
+#[must_use]
+pub fn without_retry(id: &str) -> &str {
+    let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
+    id.rsplit_once(RETRY_SEPARATOR).filter(|(_, retry)| is_number(retry)).map_or(id, |(id, _)| id)
 }
 
 #[must_use]

@@ -228,6 +228,8 @@ pub struct HandlerRefusal {
 pub enum RefusalCause {
     /// The handler has decided to refuse the message.
     Deliberate,
+    /// The entity's key stands for another input, as that of a workflow's run does.
+    KeyReused,
     /// A later try may succeed, for example with another state.
     Failure,
     /// Like `Failure`, after a panic of the program's code.
@@ -265,8 +267,11 @@ impl HandlerRefusal {
             let reason = format_args!("the entity {type_name}/{name} is full: {why}");
             return HandlerRefusal { error: Refusal::local(FailureKind::Busy, reason), cause };
         }
-        let is_deliberate = cause == RefusalCause::Deliberate;
-        let kind = if is_deliberate { FailureKind::Refused } else { FailureKind::HandlerFailed };
+        let kind = match cause {
+            RefusalCause::Deliberate => FailureKind::Refused,
+            RefusalCause::KeyReused => FailureKind::IdempotencyKeyReused,
+            _ => FailureKind::HandlerFailed,
+        };
         HandlerRefusal { error: Refusal::at(format_args!("{type_name}/{name}"), kind, why), cause }
     }
 
@@ -284,10 +289,12 @@ impl HandlerRefusal {
     /// The value that the program cannot decode, if that is the cause.
     #[must_use]
     pub fn unreadable(&self) -> Option<HandlerInput> {
-        use RefusalCause::{Deliberate, Failure, Full, Panic, Permanent, Undecodable, UnknownName};
+        use RefusalCause::{
+            Deliberate, Failure, Full, KeyReused, Panic, Permanent, Undecodable, UnknownName,
+        };
         match self.cause {
             UnknownName { input, .. } | Undecodable(input) => Some(input),
-            Deliberate | Failure | Full | Panic | Permanent => None,
+            Deliberate | Failure | Full | KeyReused | Panic | Permanent => None,
         }
     }
 

@@ -35,7 +35,7 @@ mod verdicts;
 pub(super) use adapter::read_json;
 pub use defaults::{DecodeWithout, decode_without};
 pub use dropped::{Reencode, no_reencode, reencode};
-pub(super) use error::DecodeError;
+pub(super) use error::{DecodeError, Fault};
 pub use ignored::IgnoredFields;
 pub use json::to_json;
 pub use scanner::{NamedFormat, check_unchanged};
@@ -147,14 +147,8 @@ pub(super) fn decode_nested<T: DeserializeOwned, E: serde::de::Error>(
     decode_with(bytes, reencode).map_err(nested_error)
 }
 
-/// Like [`decode_nested`], for a message of a topic.
-pub(super) fn decode_nested_json<T: Serialize + DeserializeOwned, E: serde::de::Error>(
-    json: &[u8],
-) -> Result<T, E> {
-    read_json_exactly(json).map_err(nested_error)
-}
-
-fn nested_error<E: serde::de::Error>(why: DecodeError) -> E {
+/// Converts the error of an embedded value, and keeps its cause for the outer one.
+pub(super) fn nested_error<E: serde::de::Error>(why: DecodeError) -> E {
     let error = E::custom(&why);
     NESTED_ERROR.set(Some(why));
     error

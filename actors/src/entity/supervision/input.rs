@@ -52,6 +52,7 @@ impl HandlerInput {
             failure,
             is_dry_run_incomplete,
         } = self;
+        super::IS_SUPERVISED.set(true);
         let state = state.map(|(version, state)| (version, Bytes::from_owner(state)));
         handler(&Handling {
             name: &name,

@@ -81,6 +81,12 @@ static FALLBACK: LazyLock<MessageType> =
 thread_local! {
     /// The time from which this thread can afford another optional dry run.
     static AFFORDABLE_FROM: Cell<Option<Instant>> = const { Cell::new(None) };
+    pub(super) static IS_SUPERVISED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether this thread runs the handlers of a real node, unlike that of a simulation or a checker.
+pub(super) fn is_supervised() -> bool {
+    IS_SUPERVISED.get()
 }
 
 /// Whether a message could cause a needless fork, because the node has not read the quarantine yet.
@@ -106,6 +112,7 @@ pub(super) fn supervise(
     handling: &Handling<'_>,
     handler: Handler,
 ) -> Result<Handled, HandlingError> {
+    IS_SUPERVISED.set(true);
     while watchdog::crashed_thread().is_some() {
         // No thread or sandbox can start until the process has restarted. The peers take over.
         if watchdog::has_job_crashed() && handling.waiter != Waiter::Caller {

@@ -1,24 +1,36 @@
 //! A workflow's context: it starts the steps.
 
 use super::{
-    Run, Signal, Step, Workflow, WorkflowError,
-    journal::{STEP_NAME_BYTES_MAX, STEPS_MAX, StepKind, StepRecord, from_json, to_json},
-    matching::Claim,
-    messages::Start,
-    replay::{HeldStep, Launch, Replay, SignalCheck},
+    Signal, Step, Workflow, WorkflowError,
+    input::{Encodable, Input, InputValue},
+    journal::{from_json, to_json},
+    replay::{Replay, TimeLimit},
+    step::Decode,
+    step_record::StepKind,
+    step_start::{StepRequest, unencodable},
 };
-use crate::entity::{self, Handle, Job, Takes, Unwritable, encode_job_value};
+use crate::entity::{
+    self, Handle, Job, Look, Takes, Unwritable,
+    context::millis,
+    encoding::{decode_exactly, decode_with, reencode},
+};
+use bytes::Bytes;
 use futures::future::{Either, select};
 use serde::{Serialize, de::DeserializeOwned};
-use serde_json::Value;
 use simpledynamo_data::common::splitmix;
 use simpledynamo_protocol::time::WallMillis;
 use std::{cell::RefCell, fmt::Display, future::pending, pin::pin, rc::Rc, time::Duration};
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// `should_restart` is true from this many steps, or from this many bytes of them.
+const RESTART_STEPS: usize = 500;
+const RESTART_BYTES: usize = 4 << 20;
+/// Each write of the run has its progress.
+const PROGRESS_BYTES_MAX: usize = 4 << 10;
 
 /// The context of a [`Workflow`]. Its methods start the durable steps.
 ///
-/// Each step has a name, by which a replay finds its result. A loop may use one name many times. A
+/// A replay finds a step's result by its name and its input. A loop may use one name many times. A
 /// step begins when its method is called, and not at its `await`.
 #[derive(Clone)]
 pub struct WorkflowCx {
@@ -26,44 +38,19 @@ pub struct WorkflowCx {
     pub key: String,
     /// The [version](Workflow::VERSION) that has begun this run. New code can tell old runs by it.
     pub first_version: u64,
-    pub(super) generation: u64,
     pub(super) is_shielded: bool,
     pub(super) replay: Rc<RefCell<Replay>>,
 }
 
-/// A step as the function starts it.
-struct StepRequest<'a> {
+/// A step that has a receiver.
+struct Call<'a> {
     name: &'a str,
     kind: StepKind,
     target: &'a str,
-    input_digest: u64,
-    /// Encodes the message of a new step.
-    launch: &'a dyn Fn() -> Result<Option<Launch>, Unwritable>,
-}
-
-/// A hash of a value that is the same for each order of a hash map or a hash set.
-fn digest_of(value: &impl Serialize) -> u64 {
-    unordered_hash(&serde_json::to_value(value).unwrap_or_default())
-}
-
-fn unordered_hash(value: &Value) -> u64 {
-    let sum =
-        |parts: &mut dyn Iterator<Item = u64>| splitmix::nth(parts.fold(0, u64::wrapping_add), 1);
-    match value {
-        Value::Array(items) => sum(&mut items.iter().map(unordered_hash)),
-        Value::Object(fields) => sum(&mut fields
-            .iter()
-            .map(|(name, value)| xxh3_64_with_seed(name.as_bytes(), unordered_hash(value)))),
-        Value::String(text) => xxh3_64(text.as_bytes()),
-        scalar => xxh3_64_with_seed(scalar.to_string().as_bytes(), 1),
-    }
-}
-
-fn launch(
-    name: &'static str,
-    body: Result<Vec<u8>, Unwritable>,
-) -> Result<Option<Launch>, Unwritable> {
-    Ok(Some(Launch { name, body: body?.into() }))
+    message: &'static str,
+    value: &'a dyn InputValue,
+    /// Encodes the input of a child. Other receivers get the encoding of entities.
+    json: Option<&'a dyn Fn() -> Result<String, String>>,
 }
 
 impl WorkflowCx {
@@ -73,14 +60,10 @@ impl WorkflowCx {
         I: Serialize + DeserializeOwned,
         O: DeserializeOwned,
     {
-        let request = StepRequest {
-            name,
-            kind: StepKind::Job,
-            target: job.name(),
-            input_digest: digest_of(input),
-            launch: &|| launch(job.name(), encode_job_value(input)),
-        };
-        self.step(&request, HeldStep::default(), entity::exact_reply)
+        let value = &Encodable::new(input);
+        let call =
+            Call { name, kind: StepKind::Job, target: job.name(), message: "", value, json: None };
+        self.step(self.call(&call), |bytes, _| decode_exactly(bytes))
     }
 
     /// Asks an entity, which handles the message exactly once. Neither a cancellation of the run
@@ -92,7 +75,19 @@ impl WorkflowCx {
         message: M,
     ) -> impl Future<Output = Result<E::Reply, WorkflowError>> + Unpin + use<E, M> {
         let index = self.message::<E, M>(name, StepKind::Ask, key, &message);
-        self.held(index, HeldStep::default(), entity::exact_reply)
+        self.step(index, |bytes, _| decode_with(bytes, reencode))
+    }
+
+    /// Reads an entity with a [`Look`] handler, and writes nothing there. The read follows this
+    /// run's earlier messages to that entity, and every replay has the same reply.
+    pub fn look<E: Look<M> + Takes<M>, M: Serialize>(
+        &self,
+        name: &str,
+        key: &str,
+        message: M,
+    ) -> impl Future<Output = Result<E::Reply, WorkflowError>> + Unpin + use<E, M> {
+        let index = self.message::<E, M>(name, StepKind::Look, key, &message);
+        self.step(index, |bytes, _| decode_with(bytes, reencode))
     }
 
     /// Sends a message to an entity, which handles it exactly once. The run does not wait for that.
@@ -107,61 +102,56 @@ impl WorkflowCx {
         key: &str,
         message: &M,
     ) -> Option<usize> {
-        self.begin(&StepRequest {
-            name,
-            kind,
-            target: &format!("{}/{key}", E::NAME),
-            input_digest: digest_of(message),
-            launch: &|| launch(E::MESSAGE, entity::body::<E, M>(message)),
-        })
+        let target = &format!("{}/{key}", E::NAME);
+        let value = &Encodable(message, entity::repeatable_body::<E, M>);
+        self.call(&Call { name, kind, target, message: E::MESSAGE, value, json: None })
     }
 
-    /// Waits for `span`. The only error is a cancellation.
+    /// Waits for `span`, counted from [`now`](WorkflowCx::now). The only error is a cancellation.
     pub fn sleep(
         &self,
         name: &str,
         span: Duration,
     ) -> impl Future<Output = Result<(), WorkflowError>> + Unpin + use<> {
-        let held = HeldStep { time_limit: Some(span), ..HeldStep::default() };
-        self.wait(name, StepKind::Sleep, "", held, |_| Ok(()))
+        let limit = Some(TimeLimit::After(millis(span)));
+        self.step(self.wait(name, StepKind::Sleep, "", limit), |_, _| Ok(()))
     }
 
-    /// Waits for a [`Signal`], which may have arrived before. Each signal ends one such step.
-    pub fn signal<T: DeserializeOwned>(&self, name: &str, signal: Signal<T>) -> Step<T> {
-        let check: SignalCheck = |json| from_json::<T>(json).map(drop);
-        let held = HeldStep { signal: Some((signal.name, check)), ..HeldStep::default() };
-        self.wait(name, StepKind::Signal, signal.name, held, from_json)
-    }
-
-    fn wait<T>(
+    /// Waits until `time`, in Unix milliseconds. Even a past time loses a race to an earlier event,
+    /// and wins against a later one. The only error is a cancellation.
+    pub fn sleep_until(
         &self,
         name: &str,
-        kind: StepKind,
-        target: &str,
-        held: HeldStep,
-        decode: fn(&[u8]) -> Result<T, String>,
-    ) -> Step<T> {
-        let request = StepRequest { name, kind, target, input_digest: 0, launch: &|| Ok(None) };
-        self.step(&request, held, decode)
+        time: WallMillis,
+    ) -> impl Future<Output = Result<(), WorkflowError>> + Unpin + use<> {
+        self.step(self.wait(name, StepKind::Sleep, "", Some(TimeLimit::At(time))), |_, _| Ok(()))
     }
 
-    /// Starts the run of a workflow with this key, unless it exists, and waits for its output.
+    /// Waits for a [`Signal`], which may have arrived before. Each signal ends one such step, and
+    /// stays in the run until the function gets it.
+    pub fn signal<T: Serialize + DeserializeOwned>(
+        &self,
+        name: &str,
+        signal: Signal<T>,
+    ) -> Step<T> {
+        self.step(self.wait(name, StepKind::Signal, signal.name, None), from_json)
+    }
+
+    /// Starts or joins the run of a workflow with this key, and waits for its output. The step fails
+    /// if that run has another input.
     pub fn workflow<W: Workflow>(&self, name: &str, key: &str, input: W::Input) -> Step<W::Output> {
-        let start = Start(input);
-        let request = StepRequest {
+        let call = Call {
             name,
             kind: StepKind::Workflow,
             target: &format!("{}/{key}", W::NAME),
-            input_digest: digest_of(&start),
-            launch: &|| {
-                let message = <Run<W> as Takes<Start<W::Input>>>::MESSAGE;
-                launch(message, entity::body::<Run<W>, _>(&start))
-            },
+            message: "",
+            value: &Encodable::new(&input),
+            json: Some(&|| to_json(&input)),
         };
-        self.step(&request, HeldStep::default(), from_json)
+        self.step(self.call(&call), from_json)
     }
 
-    /// Waits for the first of two futures, and drops the other, which cancels its steps. Every
+    /// Waits for the earlier of two futures, and drops the other, which cancels its steps. Every
     /// replay has the same winner. To keep a loser, pass `&mut step`.
     pub async fn race<A: Future, B: Future>(&self, a: A, b: B) -> Either<A::Output, B::Output> {
         match select(pin!(a), pin!(b)).await {
@@ -175,8 +165,8 @@ impl WorkflowCx {
         futures::future::join(a, b).await
     }
 
-    /// Returns a context whose steps a cancellation of the run does not affect. Use it for
-    /// compensation, which a late cancellation would otherwise interrupt.
+    /// Returns a context for compensation. A cancellation of the run does not affect its steps, and
+    /// they start only after the jobs and workflows that were dropped or cancelled before have ended.
     #[must_use]
     pub fn shielded(&self) -> WorkflowCx {
         WorkflowCx { is_shielded: true, ..self.clone() }
@@ -193,8 +183,42 @@ impl WorkflowCx {
         pending().await
     }
 
-    /// The time of the latest result that the function has got, or else of the run's start, in Unix
-    /// milliseconds. It is the same in every replay, unless a deploy adds a step before it.
+    /// Whether the journal is long enough for a [`restart`](WorkflowCx::restart): 500 steps or 4 MiB.
+    /// Every replay gets the same answers, so a deploy can add this call to open runs.
+    #[must_use]
+    pub fn should_restart(&self) -> bool {
+        let mut replay = self.replay.borrow_mut();
+        replay.hint_calls += 1;
+        let call = replay.hint_calls;
+        let journal = &replay.journal;
+        if replay.is_live()
+            && (journal.steps.len() >= RESTART_STEPS || journal.bytes() >= RESTART_BYTES)
+        {
+            replay.journal.header.generation.restart_hint.get_or_insert(call);
+        }
+        replay.journal.header.generation.restart_hint.is_some_and(|first| call >= first)
+    }
+
+    /// Sets the run's progress, which `RunRef::progress`, `workflows show` and the page read. It is
+    /// no step, and has up to 4 KiB of JSON.
+    pub fn set_progress(&self, progress: &impl Serialize) {
+        if !self.replay.borrow().is_live() {
+            return;
+        }
+        match serde_json::to_string(progress) {
+            Ok(json) if json.len() <= PROGRESS_BYTES_MAX => {
+                self.replay.borrow_mut().journal.header.progress = Some(json);
+            }
+            Ok(json) => self.fail(format!(
+                "the progress has {} bytes of JSON, of at most {PROGRESS_BYTES_MAX}",
+                json.len()
+            )),
+            Err(why) => self.fail(format!("the progress cannot be stored: {why}")),
+        }
+    }
+
+    /// When the function got its latest result, or else when it first ran, in Unix milliseconds. It
+    /// is the same in every replay, and never decreases.
     #[must_use]
     pub fn now(&self) -> WallMillis {
         self.replay.borrow().now
@@ -205,103 +229,65 @@ impl WorkflowCx {
     #[must_use]
     pub fn random(&self, name: &str) -> u64 {
         let mut replay = self.replay.borrow_mut();
+        let generation = replay.journal.header.generation.id;
         let draws = replay.draws.entry(name.to_owned()).or_default();
         *draws += 1;
-        splitmix::nth(xxh3_64_with_seed(name.as_bytes(), self.generation), *draws)
+        splitmix::nth(xxh3_64_with_seed(name.as_bytes(), generation), *draws)
     }
 
     /// Logs a line at the level `info`, once. `println!` and the `log` macros would repeat it in
     /// every replay.
     pub fn log(&self, line: impl Display) {
-        let is_live = |replay: &Replay| replay.is_live && !replay.is_over();
-        if is_live(&self.replay.borrow()) {
+        if self.replay.borrow().is_live() {
             let line = line.to_string();
             self.replay.borrow_mut().lines.push(line);
         }
     }
 
     fn fail(&self, cause: String) {
-        self.replay.borrow_mut().fail(cause);
-    }
-
-    fn step<T>(
-        &self,
-        request: &StepRequest<'_>,
-        held: HeldStep,
-        decode: fn(&[u8]) -> Result<T, String>,
-    ) -> Step<T> {
-        self.held(self.begin(request), held, decode)
-    }
-
-    fn held<T>(
-        &self,
-        index: Option<usize>,
-        held: HeldStep,
-        decode: fn(&[u8]) -> Result<T, String>,
-    ) -> Step<T> {
-        if let Some(index) = index {
-            self.replay
-                .borrow_mut()
-                .hold(index, HeldStep { is_shielded: self.is_shielded, ..held });
+        let mut replay = self.replay.borrow_mut();
+        if !replay.is_over() {
+            replay.fail(cause);
         }
+    }
+
+    fn step<T>(&self, index: Option<usize>, decode: Decode<T>) -> Step<T> {
         Step { replay: self.replay.clone(), index, decode }
     }
 
-    /// Returns the index of the step's record. `None` if the replay is over.
-    fn begin(&self, request: &StepRequest<'_>) -> Option<usize> {
+    fn call(&self, call: &Call<'_>) -> Option<usize> {
         if self.replay.borrow().is_over() {
             return None;
         }
-        let failure = |why| self.fail(format!("the step {:.80?} {why}", request.name));
-        let index = self.find_or_add(request).map_err(failure).ok()?;
-        let stored = self.replay.borrow().journal.steps.get(index)?.kind;
-        if stored != request.kind {
-            let (stored, kind) = (stored.name(), request.kind.name());
-            failure(format!("is of the kind {kind}, but the journal has the kind {stored}"));
-            return None;
-        }
-        Some(index)
+        let Call { name, kind, target, message, value, json } = *call;
+        let input = Input::of_value([kind.name(), target, message], value);
+        let input = &input.map_err(|why| self.fail(unencodable(name, why))).ok()?;
+        let body = &|| match json {
+            Some(json) => json().map(Bytes::from).map_err(Unwritable),
+            None => input.body(),
+        };
+        let is_shielded = self.is_shielded;
+        let request =
+            StepRequest { name, kind, target, message, input, body, time_limit: None, is_shielded };
+        self.replay.borrow_mut().begin(&request)
     }
 
-    /// Encoding runs the program's code, so no borrow may span it.
-    fn find_or_add(&self, request: &StepRequest<'_>) -> Result<usize, String> {
-        let StepRequest { name, kind, target, input_digest, .. } = *request;
-        let cause = self.replay.borrow().cause;
-        let digest = xxh3_64_with_seed(target.as_bytes(), input_digest);
-        let is_alone = self.replay.borrow().held.is_empty();
-        match self.replay.borrow_mut().unclaimed.claim(name, cause, digest, is_alone) {
-            Claim::Record(index) => return Ok(index),
-            Claim::Ambiguous => {
-                return Err("has another input and follows another step than in the journal, so \
-                            the stored one may be that of a concurrent branch: keep the earlier \
-                            steps for runs with an older `cx.first_version`"
-                    .to_owned());
-            }
-            Claim::Displaced => {
-                return Err(
-                    "finds its stored result taken by an earlier step of that name: iterate \
-                            in a fixed order, and give an added step a name of its own"
-                        .to_owned(),
-                );
-            }
-            Claim::New => {}
+    fn wait(
+        &self,
+        name: &str,
+        kind: StepKind,
+        target: &str,
+        time_limit: Option<TimeLimit>,
+    ) -> Option<usize> {
+        if self.replay.borrow().is_over() {
+            return None;
         }
-        if name.is_empty() || name.len() > STEP_NAME_BYTES_MAX {
-            return Err(format!("needs a name of 1 to {STEP_NAME_BYTES_MAX} bytes"));
-        }
-        if self.replay.borrow().journal.steps.len() >= STEPS_MAX {
-            return Err(format!(
-                "exceeds the limit of {STEPS_MAX} steps: call `cx.restart` earlier"
-            ));
-        }
-        let launch = (request.launch)();
-        let launch = launch.map_err(|Unwritable(why)| format!("cannot be encoded: {why}"))?;
-        let mut replay = self.replay.borrow_mut();
-        let (name, target, began) = (name.to_owned(), target.to_owned(), replay.wall);
-        let (deadline, stop, end) = (None, None, None);
-        let step = StepRecord { name, kind, target, cause, digest, began, deadline, stop, end };
-        let index = replay.journal.push(step);
-        replay.launches.extend(launch.map(|launch| (index, launch)));
-        Ok(index)
+        let time = time_limit.map_or(0, |(TimeLimit::After(time) | TimeLimit::At(time))| time);
+        let input = &Input::of_wait([kind.name(), target, ""], time);
+        let body = &|| input.body();
+        let is_shielded = self.is_shielded;
+        let request =
+            StepRequest { name, kind, target, message: "", input, body, time_limit, is_shielded };
+        self.replay.borrow_mut().begin(&request)
     }
 }

@@ -3,10 +3,14 @@
 use super::{
     RunState, RunStatus, StepKind,
     error::TEXT_CHARS_MAX,
-    journal::{Journal, STEPS, StepRecord},
+    header::{HEADER, Header},
+    journal::{Journal, SIGNALS, STEPS, WaitingSignal},
+    legacy,
+    retry::last_kept_place,
+    step_record::{ReleaseKind, StepRecord, StopReason},
 };
 use crate::entity::encoding;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use simpledynamo_protocol::time::WallMillis;
 
 /// The most steps in one description.
@@ -50,6 +54,12 @@ pub struct RunDescription {
     pub step_count: usize,
     /// The requested steps, in the order of their starts.
     pub steps: Vec<StepDescription>,
+    /// The JSON that the function has last set as its progress.
+    #[serde(default)]
+    pub progress: Option<String>,
+    /// Whether the run has failed, and can be retried.
+    #[serde(default)]
+    pub can_retry: bool,
 }
 
 /// A step of a run.
@@ -73,6 +83,15 @@ pub struct StepDescription {
     pub result: Option<String>,
     /// The error.
     pub error: Option<String>,
+    /// Whether the step waits for room, or for the end of a cancelled step.
+    #[serde(default)]
+    pub is_unsent: bool,
+    /// The tries of a job that has ended without a result.
+    #[serde(default)]
+    pub tries: Option<u64>,
+    /// The error of the last try of a job that was cancelled or has timed out.
+    #[serde(default)]
+    pub last_error: Option<String>,
 }
 
 /// A run in a list. It needs no row of the journal.
@@ -129,37 +148,58 @@ impl RunDescription {
             is_cancel_requested: run.is_cancel_requested(),
             step_count: journal.steps.len(),
             steps: shown.map(StepDescription::new).collect(),
-            waiting_signals: journal.signals.into_iter().map(|(_, signal)| signal.name).collect(),
+            can_retry: status == RunStatus::Failed && last_kept_place(run, &journal, None).is_ok(),
+            waiting_signals: journal.signals.into_values().map(|signal| signal.name).collect(),
+            progress: journal.header.progress,
         }
     }
 }
 
-/// Formats a row of a journal as JSON, which its bytes alone do not allow. `None` for other rows.
+/// Formats a row of a run as JSON, which its bytes alone do not allow. `None` for other rows.
 #[must_use]
-pub fn step_json(table: &str, row: &[u8]) -> Option<String> {
-    let (step, rest) = postcard::take_from_bytes(row).ok().filter(|_| table == STEPS.name())?;
-    serde_json::to_string(&StepDescription::new(&step)).ok().filter(|_| rest.len() <= 1)
+pub fn run_row_json(table: &str, version: i64, row: &[u8]) -> Option<String> {
+    fn whole<T: DeserializeOwned>(row: &[u8]) -> Option<T> {
+        // A row that ends like a schema has one further byte.
+        postcard::take_from_bytes(row).ok().filter(|(_, rest)| rest.len() <= 1).map(|(row, _)| row)
+    }
+    let json = match version {
+        1 if table == STEPS.name() => {
+            serde_json::to_string(&StepDescription::new(&legacy::step(1, row)?))
+        }
+        2 if table == STEPS.name() => serde_json::to_string(&StepDescription::new(&whole(row)?)),
+        2 if table == SIGNALS.name() => serde_json::to_string(&whole::<WaitingSignal>(row)?),
+        1 if table == HEADER.name() => serde_json::to_string(&whole::<Header>(row)?),
+        _ => return None,
+    };
+    json.ok()
 }
 
 impl StepDescription {
     fn new(step: &StepRecord) -> StepDescription {
         let result = step.end.as_ref().map(|end| end.result.as_ref());
         let show = |bytes: &bytes::Bytes| match step.kind {
-            StepKind::Job | StepKind::Ask => encoding::to_json(bytes, RESULT_CHARS_MAX),
+            StepKind::Job | StepKind::Ask | StepKind::Look => {
+                encoding::to_json(bytes, RESULT_CHARS_MAX)
+            }
             StepKind::Signal | StepKind::Workflow => Some(String::from_utf8_lossy(bytes).into()),
             StepKind::Send | StepKind::Sleep => None,
         };
-        let shown = result.and_then(Result::ok).and_then(show);
+        let shown = result.and_then(Result::ok).filter(|it| !it.is_empty()).and_then(show);
+        let tries = step.end.as_ref().and_then(|end| end.tries.as_ref());
         StepDescription {
             name: step.name.clone(),
             kind: step.kind,
             target: format!("{:.TEXT_CHARS_MAX$}", step.target),
             began: step.began,
-            ended: step.end.as_ref().map(|end| end.at),
+            ended: step.end.as_ref().map(|end| end.arrival.at),
             deadline: step.deadline,
-            is_dropped: step.is_dropped(),
+            is_dropped: step.is_released_as(ReleaseKind::Dropped)
+                || step.is_stopped_as(StopReason::Dropped),
             result: shown.map(|text| format!("{text:.RESULT_CHARS_MAX$}")),
             error: result.and_then(Result::err).map(ToString::to_string),
+            is_unsent: step.is_unsent,
+            tries: tries.map(|tries| tries.count),
+            last_error: tries.map(|tries| tries.last_error.clone()).filter(|it| !it.is_empty()),
         }
     }
 }

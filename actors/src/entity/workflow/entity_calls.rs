@@ -2,7 +2,8 @@
 
 use super::{
     Run, Signal, Workflow, WorkflowError,
-    messages::{Await, Cancel, RunEnded, Start},
+    journal::to_json,
+    messages::{Await, Cancel, Join, RunEnded, Start},
 };
 use crate::entity::{Cx, Entity, Handle, Takes, encoding};
 use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
@@ -15,7 +16,8 @@ use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 pub struct RunOutput<W: Workflow> {
     /// The key of the run.
     pub key: String,
-    /// What its function has returned. It is also an error if the run has not started.
+    /// What its function has returned. It is also an error if the run has not started, or if this
+    /// handler's start had another input.
     pub result: Result<W::Output, WorkflowError>,
 }
 
@@ -23,7 +25,8 @@ impl<'de, W: Workflow> Deserialize<'de> for RunOutput<W> {
     fn deserialize<D: Deserializer<'de>>(input: D) -> Result<RunOutput<W>, D::Error> {
         let RunEnded { key, result, .. } = RunEnded::deserialize(input)?;
         let result = match result {
-            Ok(json) => Ok(encoding::decode_nested_json::<_, D::Error>(json.as_bytes())?),
+            Ok(json) => Ok(encoding::read_json_exactly(json.as_bytes())
+                .map_err(encoding::nested_error::<D::Error>)?),
             Err(error) => Err(error),
         };
         Ok(RunOutput { key, result })
@@ -32,7 +35,8 @@ impl<'de, W: Workflow> Deserialize<'de> for RunOutput<W> {
 
 impl<E: Entity> Cx<E> {
     /// Starts the run of a workflow with this key, unless it exists, after the new state is
-    /// committed.
+    /// committed. If that run has another input, the start becomes a dead letter, or the error of an
+    /// [`await_run`](Cx::await_run) that follows in this handler.
     pub fn start_run<W: Workflow>(&mut self, key: &str, input: W::Input) {
         self.send::<Run<W>, _>(key, Start(input));
     }
@@ -44,7 +48,27 @@ impl<E: Entity> Cx<E> {
     {
         let entity = format!("{}/{}", E::NAME, self.key);
         let message = <E as Takes<RunOutput<W>>>::MESSAGE.to_owned();
-        self.send::<Run<W>, _>(key, Await { entity, message, step: None });
+        let waiter = Await { entity, message, step: None };
+        let run = format!("{}/{key}", W::NAME);
+        let start = <Run<W> as Takes<Start<W::Input>>>::MESSAGE;
+        let as_join = |body: &[u8]| {
+            let Start::<W::Input>(input) = encoding::decode_exactly(body).ok()?;
+            let join = Join {
+                input: to_json(&input).ok()?,
+                waiter: Some(waiter.clone()),
+                is_retry: false,
+            };
+            crate::entity::body::<Run<W>, _>(&join).ok()
+        };
+        let mut messages = self.outgoing().iter_mut().rev();
+        if let Some(outgoing) = messages.find(|it| it.to == run && it.message == start)
+            && let Some(body) = as_join(&outgoing.body)
+        {
+            outgoing.message = <Run<W> as Takes<Join>>::MESSAGE.into();
+            outgoing.body = body.into();
+        } else {
+            self.send::<Run<W>, _>(key, waiter);
+        }
     }
 
     /// Sends a signal to a run, which need not have started yet.

@@ -8,7 +8,7 @@ use std::fmt;
 pub(super) const TEXT_CHARS_MAX: usize = 1_000;
 
 /// Why a step or a run has no result.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct WorkflowError {
     /// The kind of the error.
@@ -24,10 +24,11 @@ pub struct WorkflowError {
 }
 
 /// The kind of a [`WorkflowError`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum WorkflowErrorKind {
-    /// A handler has called `cx.refuse`, or a job has returned a permanent error.
+    /// A handler has called `cx.refuse`, a job has returned a permanent error, or a workflow's key has
+    /// another input.
     Refused,
     /// A handler or all tries of a job have failed, or the function has made the error itself.
     Failed,

@@ -4,7 +4,14 @@ use super::executor::RunResult;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// Starts the run. The reply is false if it had started before.
+/// The names of the messages that runs send to each other, or get as answers.
+pub(super) const JOIN: &str = "Join";
+pub(super) const LEAVE: &str = "Leave";
+pub(super) const RUN_ENDED: &str = "RunEnded";
+pub(super) const JOB_ENDED: &str = "JobEnded";
+pub(super) const REPLIED: &str = "Replied";
+
+/// Starts the run. The reply is false if it had started before with this input.
 #[derive(Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Start<I>(pub I);
@@ -20,19 +27,46 @@ pub struct SendSignal {
 
 /// Fails the open steps, so that the function can compensate. The reply is false unless the run is
 /// open.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Copy, Serialize, Deserialize)]
 pub struct Cancel;
 
 /// Ends the run without its function. The reply is false unless the run was open.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Copy, Serialize, Deserialize)]
 pub struct Terminate;
 
 /// Replays the run now. The reply is false unless the run was open.
 #[derive(Serialize, Deserialize)]
 pub struct Resume;
 
+/// Reopens a failed run at its failed step. The reply is false unless the run had failed.
+#[derive(Serialize, Deserialize)]
+pub struct Retry;
+
+/// Reads the JSON that the function has last set as its progress.
+#[derive(Serialize, Deserialize)]
+pub struct ReadProgress;
+
+/// A [`Start`] with an [`Await`], so that a refused start does not get another run's output.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Join {
+    /// JSON.
+    pub(super) input: String,
+    /// `None` for a detached step.
+    pub(super) waiter: Option<Await>,
+    /// Whether the step has joined the run before, and is being retried.
+    pub(super) is_retry: bool,
+}
+
+/// A step no longer needs the run. It still gets one [`RunEnded`].
+#[derive(Serialize, Deserialize)]
+pub(super) struct Leave {
+    pub(super) waiter: Await,
+    /// Whether the step may have started the run with a plain [`Start`], as in release 0.7.0.
+    pub(super) is_owner: bool,
+}
+
 /// Asks for a [`RunEnded`] at the run's end.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Await {
     /// The key of the entity that waits, and the name of its message.
     pub(super) entity: String,

@@ -1,44 +1,57 @@
 //! Workflows: long processes that are written as one `async fn`, and survive every crash.
 //!
-//! A *run* of a workflow is an entity, and its *journal* is a table with a row for each step. For
-//! each message, the handler creates the function's future anew, and *replays* it against the
-//! journal. A step without a result starts a job or an ask through the outbox, and stays pending.
+//! A *run* of a workflow is an entity, and its *journal* is a table with a row for each step. A
+//! handler stores its message there, and *replays* the function against the journal, unless its thread
+//! still has the future. A new step starts a job or an ask through the outbox, and stays pending.
+//! `docs/protocol/workflows.md` has the rules.
 
+mod cache;
 mod context;
 mod counts;
 mod description;
+mod dispatch;
 mod entity_calls;
 mod error;
+mod events;
 mod executor;
 mod handlers;
+mod header;
+mod input;
 mod journal;
 #[cfg(test)]
 mod layout_tests;
+mod legacy;
 mod matching;
 #[doc(hidden)]
 pub mod messages;
 mod progress;
 mod replay;
+mod reproduction;
+mod retry;
 mod run;
 mod signal;
+mod starts;
 mod step;
+mod step_record;
+mod step_start;
 #[cfg(test)]
 mod tests;
+mod waiters;
 
 pub use context::WorkflowCx;
 #[doc(hidden)]
 pub use counts::{RunCount, RunCounts};
 #[doc(hidden)]
-pub use description::{DescribeRun, RunDescription, RunSummary, StepDescription, step_json};
+pub use description::{DescribeRun, RunDescription, RunSummary, StepDescription, run_row_json};
 pub use entity_calls::RunOutput;
 pub use error::{WorkflowError, WorkflowErrorKind};
-#[doc(hidden)]
-pub use journal::StepKind;
 #[doc(hidden)]
 pub use run::RunState;
 pub use run::{Run, RunStatus};
 pub use signal::Signal;
 pub use step::Step;
+#[doc(hidden)]
+pub use step_record::StepKind;
 
 use super::EntityType;
 use serde::{Serialize, de::DeserializeOwned};
@@ -78,6 +91,9 @@ pub trait Workflow: 'static {
     /// Raise it with each deploy that changes the steps. Once a version has continued a run, nodes
     /// with a lower one pass that run on.
     const VERSION: u64 = 1;
+    /// The names of the steps that deploys have removed, or given another input. Runs that an older
+    /// version has begun can then go on. Any other edit of their past steps makes them stuck.
+    const EDITED: &'static [&'static str] = &[];
     /// How long a run keeps its output and its journal after its end. Its key is free afterwards.
     const RETENTION: Duration = Duration::from_hours(7 * 24);
 
@@ -86,7 +102,7 @@ pub trait Workflow: 'static {
     /// The result of a run. It is stored as JSON.
     type Output: Serialize + DeserializeOwned + 'static;
 
-    /// The process. It runs again from its start for each result, so it must be deterministic and
+    /// The process. It can run again from its start for each result, so it must be deterministic and
     /// free of side effects, and may await only the steps of `cx`.
     fn run(
         cx: WorkflowCx,

@@ -1,90 +1,121 @@
 //! A replay: the state of one execution of the function against the journal.
 //!
-//! The function sees one result at a time, in the order in which the results arrived. Each replay
-//! thus takes the same path as the earlier ones, also through a race. Only after the last stored
-//! result does the replay end steps itself, by a cancellation, a signal or a deadline.
+//! The function gets one result at a time. It first gets those that earlier replays have taken, in
+//! their order, and must do what those did (`reproduction`). Only then does it get new events
+//! (`events`), and only then may it start or drop a step, restart or return.
 
 use super::{
     WorkflowError, WorkflowErrorKind,
-    journal::{Journal, StepKind, StepRecord, StopReason},
+    dispatch::Launches,
+    events::{Cancellation, EventQueue, Offer, OfferedEvent},
+    journal::Journal,
     matching::Unclaimed,
+    reproduction::Reproduction,
+    step_record::{Place, Release, ReleaseKind, StepEnd, StepKind, StepRecord, Stop, StopReason},
+};
+use crate::{
+    broken::{Rule, is_broken},
+    entity::encoding::{DecodeError, Fault},
 };
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use simpledynamo_protocol::time::WallMillis;
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    task::Waker,
-    time::Duration,
-};
+use std::{collections::BTreeMap, task::Waker};
 
-/// A run's cancellation fails its open steps, or else its next one. Later steps can compensate.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Cancellation {
-    #[default]
-    None,
-    Requested,
-    /// The function has got the error.
-    Delivered,
-    /// A further request fails only steps that could wait for ever, and so spares compensation.
-    Repeated,
+/// When a step ends without a result.
+#[derive(Clone, Copy)]
+pub(super) enum TimeLimit {
+    /// Milliseconds from the step's start.
+    After(u64),
+    At(WallMillis),
 }
-
-/// The outgoing message of a new step.
-pub(super) struct Launch {
-    /// The name of the job or of the message.
-    pub(super) name: &'static str,
-    pub(super) body: Bytes,
-}
-
-/// Tells whether the JSON of a signal has the type that a step expects.
-pub(super) type SignalCheck = fn(&[u8]) -> Result<(), String>;
 
 /// A step whose future exists, and has not got its result.
 #[derive(Default)]
 pub(super) struct HeldStep {
+    /// `None` unless the function has polled the step since its last offer, and so may await it.
     pub(super) waker: Option<Waker>,
-    pub(super) time_limit: Option<Duration>,
+    pub(super) time_limit: Option<TimeLimit>,
     pub(super) is_shielded: bool,
-    pub(super) signal: Option<(&'static str, SignalCheck)>,
+    /// Whether release 0.7.0 would have the result ready for the next poll.
+    pub(super) is_revealed: bool,
 }
 
-/// Why a replay cannot go on. Its run is then stuck.
+/// Why a replay cannot go on. It then has no effect.
 pub(super) struct Mismatch {
     pub(super) cause: String,
+    /// What this program lacks, if another one may be able to continue the run.
+    pub(super) lacked: Option<String>,
     /// The number of the waiting signal that cannot be read.
     pub(super) signal: Option<u64>,
 }
 
+impl Mismatch {
+    pub(super) fn unreadable(what: &str, error: &DecodeError) -> Mismatch {
+        let lacked = match &error.fault {
+            Fault::NeedsOtherProgram(lacked) => Some(lacked.clone()),
+            _ => None,
+        };
+        Mismatch { cause: format!("{what} cannot be read: {error}"), lacked, signal: None }
+    }
+}
+
 impl From<String> for Mismatch {
     fn from(cause: String) -> Mismatch {
-        Mismatch { cause, signal: None }
+        Mismatch { cause, lacked: None, signal: None }
     }
+}
+
+pub(super) enum Phase {
+    Repeating(Reproduction),
+    /// The first replay of a journal of release 0.7.0 reveals the results as that release did.
+    Migrating {
+        /// The number of the first arrival that no replay of that release has revealed.
+        first_unseen: u64,
+        is_beyond: bool,
+    },
+    /// The function is beyond the journal's end.
+    Live,
+}
+
+/// The facts about the run and its workflow from which a replay starts.
+pub(super) struct ReplayStart {
+    /// `WORKFLOW/KEY`.
+    pub(super) run: String,
+    pub(super) version: u64,
+    /// Empty unless an older version has begun the generation.
+    pub(super) edited: &'static [&'static str],
+    pub(super) began: WallMillis,
+    pub(super) first_unseen: Place,
 }
 
 pub(super) struct Replay {
     pub(super) journal: Journal,
+    pub(super) run: String,
+    pub(super) version: u64,
+    pub(super) phase: Phase,
     pub(super) cancellation: Cancellation,
-    /// The clock of the handling node.
-    pub(super) wall: WallMillis,
-    /// The time of the latest revealed result, or of the run's start.
+    /// The function's first `cx.now()`.
+    pub(super) first_now: WallMillis,
+    /// When the latest result was taken.
     pub(super) now: WallMillis,
-    /// The number of the step whose result was revealed last, or 0.
+    /// The place of that result, and the highest place in the journal.
+    pub(super) place: Place,
+    pub(super) last_place: Place,
+    /// The number of the step whose result was taken or revealed last, or 0.
     pub(super) cause: u64,
-    /// The order of the first result that no earlier replay has revealed. The start has order 0.
-    first_unseen: u64,
-    /// Whether the function is at code that no earlier replay has reached.
-    pub(super) is_live: bool,
     pub(super) unclaimed: Unclaimed,
     pub(super) held: BTreeMap<usize, HeldStep>,
-    /// The held steps that have results, by the order of these.
-    ready: BTreeSet<(u64, usize)>,
-    pub(super) launches: BTreeMap<usize, Launch>,
-    /// The started jobs and runs that must be cancelled.
+    /// The one result that the function can take at its next poll.
+    pub(super) offer: Option<Offer>,
+    pub(super) events: EventQueue,
+    pub(super) launches: Launches,
+    /// The jobs and children that were sent, and must now be told of their stop.
     pub(super) stopped: Vec<usize>,
     pub(super) lines: Vec<String>,
     /// How many random numbers of each name the function has drawn.
     pub(super) draws: BTreeMap<String, u64>,
+    /// How often the function has called `cx.should_restart()`.
+    pub(super) hint_calls: u64,
     pub(super) mismatch: Option<Mismatch>,
     /// The input with which the run starts again.
     pub(super) next_input: Option<String>,
@@ -92,30 +123,36 @@ pub(super) struct Replay {
     pub(super) is_closed: bool,
 }
 
-/// The part of a run's state from which a replay starts.
-pub(super) struct ReplayStart {
-    pub(super) began: WallMillis,
-    pub(super) first_unseen: u64,
-    pub(super) cancellation: Cancellation,
-}
-
 impl Replay {
-    pub(super) fn new(journal: Journal, start: &ReplayStart, wall: WallMillis) -> Replay {
+    pub(super) fn new(journal: Journal, start: ReplayStart) -> Replay {
+        let ReplayStart { run, version, edited, began, first_unseen } = start;
+        let clock = journal.header.clock;
+        let (phase, now) = match journal.header.generation.first_now {
+            Some(now) => (Phase::Repeating(Reproduction::new(&journal.steps)), now),
+            None if first_unseen == 0 => (Phase::Live, clock),
+            None => (Phase::Migrating { first_unseen, is_beyond: false }, began),
+        };
+        let places = journal.steps.iter().filter_map(|step| Some(step.taken?.place));
         Replay {
-            unclaimed: Unclaimed::new(&journal.steps),
+            last_place: places.max().unwrap_or(0),
+            unclaimed: Unclaimed::new(&journal.steps, edited),
+            events: EventQueue::default(),
             journal,
-            cancellation: start.cancellation,
-            wall,
-            now: start.began,
+            run,
+            version,
+            phase,
+            cancellation: Cancellation::default(),
+            first_now: now,
+            now,
+            place: 0,
             cause: 0,
-            first_unseen: start.first_unseen,
-            is_live: start.first_unseen == 0,
             held: BTreeMap::new(),
-            ready: BTreeSet::new(),
-            launches: BTreeMap::new(),
+            offer: None,
+            launches: Launches::default(),
             stopped: Vec::new(),
             lines: Vec::new(),
             draws: BTreeMap::new(),
+            hint_calls: 0,
             mismatch: None,
             next_input: None,
             is_closed: false,
@@ -126,158 +163,145 @@ impl Replay {
         self.is_closed || self.mismatch.is_some() || self.next_input.is_some()
     }
 
-    pub(super) fn fail(&mut self, cause: String) {
-        if !self.is_over() {
-            self.mismatch = Some(cause.into());
-        }
-    }
-
-    fn order_of(&self, index: usize) -> Option<u64> {
-        Some(self.journal.steps.get(index)?.end.as_ref()?.order)
-    }
-
-    pub(super) fn hold(&mut self, index: usize, step: HeldStep) {
-        self.held.insert(index, step);
-        let is_dropped = self.journal.steps.get(index).is_some_and(StepRecord::is_dropped);
-        self.ready.extend(self.order_of(index).filter(|_| !is_dropped).map(|order| (order, index)));
-    }
-
-    /// Forgets a held step, which goes on without the function. Returns whether it was held.
-    pub(super) fn release(&mut self, index: usize) -> bool {
-        self.order_of(index).map(|order| self.ready.remove(&(order, index)));
-        self.held.remove(&index).is_some()
-    }
-
-    fn complete(&mut self, index: usize, result: Result<Bytes, WorkflowError>) {
-        self.journal.complete(index, self.wall, result);
-        let order = self.order_of(index).filter(|_| self.held.contains_key(&index));
-        self.ready.extend(order.map(|order| (order, index)));
-    }
-
-    /// Withdraws a step. A job or a run that has begun is cancelled, and ends with its answer.
-    pub(super) fn stop(&mut self, index: usize, reason: StopReason) {
-        let Some(step) = self.journal.steps.get(index).filter(|it| it.stop.is_none()) else {
-            return;
+    /// Whether the function is at code that no committed replay has reached.
+    pub(super) fn is_live(&self) -> bool {
+        let is_beyond = match self.phase {
+            Phase::Repeating(_) => false,
+            Phase::Migrating { is_beyond, .. } => is_beyond,
+            Phase::Live => true,
         };
-        let (kind, is_open) = (step.kind, step.end.is_none());
-        if is_open || reason == StopReason::Dropped {
-            self.journal.change(index, |step| step.stop = Some(reason));
-        }
-        if !is_open || kind == StepKind::Ask || reason == StopReason::Detached {
+        is_beyond && !self.is_over()
+    }
+
+    /// The first mismatch counts.
+    pub(super) fn fail(&mut self, mismatch: impl Into<Mismatch>) {
+        self.mismatch.get_or_insert_with(|| mismatch.into());
+    }
+
+    pub(super) fn step(&self, index: usize) -> Option<&StepRecord> {
+        self.journal.steps.get(index)
+    }
+
+    pub(super) fn held_steps(&self) -> impl Iterator<Item = (usize, &HeldStep, &StepRecord)> {
+        self.held.iter().filter_map(|(index, held)| Some((*index, held, self.step(*index)?)))
+    }
+
+    /// Gives a step its result, unless it has one.
+    pub(super) fn complete(&mut self, index: usize, result: Result<Bytes, WorkflowError>) -> bool {
+        self.launches.remove(index);
+        self.events.touch(index);
+        self.journal.complete(index, result, self.version)
+    }
+
+    /// The function has let go of a step. Nothing happens if it has taken the result.
+    pub(super) fn release(&mut self, index: usize, kind: ReleaseKind) {
+        if self.held.remove(&index).is_none() {
             return;
         }
-        if self.launches.remove(&index).is_some() || kind.is_wait() {
-            return self.abandon(index, false);
+        let Some(step) = self.step(index) else { return };
+        let name = step.name.clone();
+        match step.release {
+            Some(stored) if stored.kind == kind => return,
+            Some(stored) => {
+                let (verb, earlier) = (kind.verb(), stored.kind.verb());
+                return self
+                    .differ(format!("{verb} the step {name:?}, which the journal {earlier}"));
+            }
+            None => {}
         }
-        self.stopped.push(index);
-        // A stuck run would not answer.
-        if kind == StepKind::Workflow && reason == StopReason::TimedOut {
-            self.abandon(index, true);
+        self.note_difference(|| format!("{} the step {name:?}", kind.verb()));
+        let after = self.place;
+        self.journal.change(index, |step| {
+            step.release = Some(Release { kind, after });
+            step.taken = None;
+        });
+        if kind == ReleaseKind::Dropped {
+            self.return_signal(index);
+            self.stop(index, StopReason::Dropped);
         }
     }
 
-    fn abandon(&mut self, index: usize, may_have_run: bool) {
+    /// A wait has a signal that the function has not taken only after a migration or a retry.
+    fn return_signal(&mut self, index: usize) {
+        let Some(step) = self.step(index).filter(|it| it.kind == StepKind::Signal) else { return };
+        if let Some(StepEnd { result: Ok(json), version, .. }) = &step.end
+            && (self.is_live() || self.next_input.is_some())
+        {
+            let json = String::from_utf8_lossy(json).into_owned();
+            self.journal.add_signal(step.target.clone(), json, *version);
+            self.journal.change(index, |step| step.end = None);
+        }
+    }
+
+    /// Withdraws a step. A job or a child that was sent is cancelled, and ends with its answer.
+    pub(super) fn stop(&mut self, index: usize, reason: StopReason) {
+        let Some(step) = self.step(index).filter(|it| it.end.is_none()) else { return };
+        let earlier = step.stop.map(|stop| stop.reason);
+        // A drop starts the time after which a cancelled child is given up.
+        let is_new = earlier.is_none()
+            || (earlier == Some(StopReason::Cancelled) && reason == StopReason::Dropped);
+        // A message is never withdrawn. Compensation must still wait for a dropped ask.
+        let is_ask = step.kind == StepKind::Ask;
+        let is_stoppable = match step.kind {
+            StepKind::Ask => reason == StopReason::Dropped,
+            StepKind::Send | StepKind::Look => false,
+            StepKind::Job | StepKind::Workflow | StepKind::Sleep | StepKind::Signal => true,
+        };
+        if !is_new || !is_stoppable {
+            return;
+        }
+        let is_in_flight = step.is_in_flight();
+        let after = step.stop.map_or(self.place, |stop| stop.after);
+        let stop = Stop { reason, after, at: self.journal.header.clock, is_given_up: false };
+        self.journal.change(index, |step| step.stop = Some(stop));
+        if is_ask {
+            return;
+        }
+        if !is_in_flight {
+            self.abandon(index, false);
+        } else if earlier.is_none() {
+            self.stopped.push(index);
+        }
+    }
+
+    /// Ends a step without an answer.
+    pub(super) fn abandon(&mut self, index: usize, may_have_run: bool) {
         let error = WorkflowError::of_kind(WorkflowErrorKind::Cancelled, "");
         self.complete(index, Err(WorkflowError { may_have_run, ..error }));
     }
 
-    /// Lets the function see its next result. Returns the waker of that step, or `None` if the
-    /// function must wait for a message.
-    pub(super) fn advance(&mut self) -> Option<Option<Waker>> {
-        let ways: [fn(&mut Replay); 4] =
-            [Self::cancel, Self::take_signal, Self::pass_deadlines, Self::admit_dropped];
-        for find_result in ways {
-            if self.ready.is_empty() && !self.is_over() {
-                find_result(self);
-            }
+    /// Called when the function is idle. Returns the waker of the step for which it must be polled
+    /// again, or `None` if it must wait for a message.
+    pub(super) fn advance(&mut self) -> Option<Waker> {
+        if let Some(Offer { event: OfferedEvent::Signal(number), .. }) = self.offer.take()
+            && is_broken(Rule::OnlyAwaitedTaken)
+        {
+            self.journal.remove_signal(number);
         }
-        let (order, index) = self.ready.pop_first().filter(|_| !self.is_over())?;
-        self.now = self.now.max(self.journal.steps.get(index)?.end.as_ref()?.at);
-        self.cause = index as u64 + 1;
-        self.is_live = order >= self.first_unseen;
-        Some(self.held.remove(&index)?.waker)
-    }
-
-    /// The loser of a race must not win it while the winner's branch waits for an added step. Its
-    /// result counts only if the function has nothing else to wait for.
-    fn admit_dropped(&mut self) {
-        if self.held_steps().all(|(_, held, step)| step.is_dropped() || held.waker.is_none()) {
-            let ended = self.held.keys().filter_map(|index| Some((self.order_of(*index)?, *index)));
-            self.ready.extend(ended.min());
-        }
-    }
-
-    fn cancel(&mut self) {
-        let is_repeated = match self.cancellation {
-            Cancellation::None | Cancellation::Delivered => return,
-            Cancellation::Requested => false,
-            Cancellation::Repeated => true,
+        let waker = match self.phase {
+            _ if self.is_over() => return None,
+            Phase::Repeating(_) => self.repeat_next(),
+            Phase::Migrating { .. } => self.reveal_next(),
+            Phase::Live => None,
         };
-        let exposed = self.held_steps().filter(|(_, held, step)| {
-            // An ask is often a compensation, and ends by itself.
-            let can_fail = step.kind.is_wait() || (step.kind != StepKind::Ask && !is_repeated);
-            can_fail && !held.is_shielded
-        });
-        for index in Vec::from_iter(exposed.map(|(index, ..)| index)) {
-            self.stop(index, StopReason::Cancelled);
+        if waker.is_some() || self.is_over() {
+            return waker;
         }
-        if is_repeated {
-            self.cancellation = Cancellation::Delivered;
-        }
+        self.phase = Phase::Live;
+        self.offer_next()
     }
 
-    /// Gives the earliest awaited signal to the first step that waits for its name. A readable
-    /// signal replaces the unreadable ones before it.
-    fn take_signal(&mut self) {
-        let signals = &self.journal.signals;
-        let mut waits = BTreeMap::new();
-        for (index, held, step) in self.held_steps().filter(|_| !signals.is_empty()) {
-            if let Some((name, check)) = held.signal.filter(|_| step.end.is_none()) {
-                waits.entry(name).or_insert((index, name, check));
+    /// The function has returned or restarts, as `verb` says.
+    pub(super) fn end(&mut self, verb: &str) {
+        if self.next_input.is_some() {
+            for index in Vec::from_iter(self.held.keys().copied()) {
+                self.release(index, ReleaseKind::Dropped);
             }
         }
-        let wait = signals.iter().find_map(|(_, signal)| waits.get(signal.name.as_str()));
-        let Some((index, name, check)) = wait.copied() else { return };
-        let mut unreadable = None;
-        let readable = signals.iter().position(|(number, signal)| {
-            let result = (signal.name == name).then(|| check(signal.json.as_bytes()));
-            result.is_some_and(|it| it.map_err(|why| unreadable = Some((*number, why))).is_ok())
-        });
-        let problem = unreadable.map(|(number, why)| Mismatch {
-            cause: format!("the signal {name:?} cannot be read: {why}"),
-            signal: Some(number),
-        });
-        let Some(position) = readable else { return self.mismatch = problem };
-        self.lines.extend(problem.map(|it| format!("{}; a later one replaces it", it.cause)));
-        let json = self.journal.take_signals(name, position);
-        self.complete(index, Ok(json.into()));
-    }
-
-    /// Ends the steps whose deadlines have passed, up to the first that has a result then.
-    fn pass_deadlines(&mut self) {
-        for (_, index) in self.deadlines().range(..=(self.wall, usize::MAX)) {
-            match self.journal.steps.get(*index).map(|step| step.kind) {
-                Some(StepKind::Sleep) => self.complete(*index, Ok(Bytes::new())),
-                _ => self.stop(*index, StopReason::TimedOut),
-            }
-            if !self.ready.is_empty() {
-                return;
-            }
+        if !self.journal.header.generation.is_ending {
+            self.note_difference(|| verb.to_owned());
         }
-    }
-
-    fn held_steps(&self) -> impl Iterator<Item = (usize, &HeldStep, &StepRecord)> {
-        let steps = &self.journal.steps;
-        self.held.iter().filter_map(|(index, held)| Some((*index, held, steps.get(*index)?)))
-    }
-
-    /// The deadlines of the held steps that are not stopped, with their indices.
-    pub(super) fn deadlines(&self) -> BTreeSet<(WallMillis, usize)> {
-        let open = self.held_steps().filter(|(_, _, step)| step.stop.is_none());
-        let deadlines = open.filter_map(|(index, held, step)| {
-            let millis = u64::try_from(held.time_limit?.as_millis()).unwrap_or(u64::MAX);
-            Some((step.deadline.unwrap_or(step.began.saturating_add(millis)), index))
-        });
-        deadlines.collect()
+        self.check_reproduction();
+        self.phase = Phase::Live;
     }
 }

@@ -2,18 +2,24 @@
 
 use super::{
     DescribeRun, Workflow, WorkflowError, WorkflowErrorKind,
+    events::CancellationState,
     executor::RunResult,
-    journal::from_json,
-    messages::{Await, Cancel, Replied, Resume, RunEnded, SendSignal, Start, Terminate},
-    replay::Cancellation,
+    messages::{
+        self, Await, Cancel, Join, Leave, ReadProgress, Replied, Resume, Retry, RunEnded,
+        SendSignal, Start, Terminate,
+    },
 };
 use crate::entity::{
     DecodeWithout, Entity, EntityType, MessageType, ShowViaSerialize, Takes, Tied, ViaHandle,
-    ViaLook, check_decoding, decode_without, job::EncodedJobAnswer, message_types::typed, shown,
+    ViaLook, check_decoding, decode_without,
+    encoding::{Reencode, read_json, reencode},
+    job::EncodedJobAnswer,
+    message_types::typed,
+    shown,
 };
 use serde::{Deserialize, Serialize};
 use simpledynamo_protocol::time::WallMillis;
-use std::marker::PhantomData;
+use std::{marker::PhantomData, time::Duration};
 
 /// The state of one run of the workflow `W`, as the conditions of a test see it.
 #[derive(Serialize, Deserialize)]
@@ -24,20 +30,21 @@ pub struct Run<W> {
     of: PhantomData<fn(W)>,
 }
 
-/// The state of a run of any workflow.
+/// The state of a run of any workflow. It has the layout of release 0.7.0, whose nodes read it during
+/// an upgrade. Anything else is in the journal's header.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct RunState {
     /// JSON. `None` before the start.
     pub(super) input: Option<String>,
-    /// A random number, which changes at each start and restart.
+    /// A random number for each start. A restart increments its lower half.
     pub(super) generation: u64,
     pub(super) began: WallMillis,
     /// The versions of the workflow that have begun the generation, and that have continued it last.
     pub(super) first_version: u64,
     pub(super) version: u64,
-    /// The order of the first result that no replay has revealed.
+    /// The place of the first result that no replay has taken, or 0 until a replay commits.
     pub(super) first_unseen: u64,
-    pub(super) cancellation: Cancellation,
+    pub(super) cancellation: CancellationState,
     pub(super) waiters: Vec<Await>,
     pub(super) stuck: Option<Stuck>,
     pub(super) end: Option<RunEnd>,
@@ -65,7 +72,7 @@ pub enum RunStatus {
     NotStarted,
     /// The run waits for a step.
     Running,
-    /// The function has panicked or does not fit the journal. The run continues after a fix.
+    /// The function has panicked, hangs or does not fit the journal. The run continues after a fix.
     Stuck,
     /// The function has returned its output.
     Completed,
@@ -100,7 +107,12 @@ impl RunState {
     }
 
     pub(super) fn is_cancel_requested(&self) -> bool {
-        self.cancellation != Cancellation::None
+        self.cancellation != CancellationState::None
+    }
+
+    pub(super) fn next_generation(&self) -> u64 {
+        let (run, restarts) = (self.generation >> 32, self.generation as u32);
+        run << 32 | u64::from(restarts.wrapping_add(1))
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -130,12 +142,21 @@ impl<W: Workflow> Run<W> {
         self.try_output().map(|output| output.unwrap_or_else(|why| panic!("{why}")))
     }
 
+    /// Whether another run has taken the key of the `earlier` one, whose retention had passed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn replaces(&self, earlier: &Run<W>) -> bool {
+        // A restart by release 0.7.0 changes the whole generation.
+        let age = Duration::from_millis(self.state.began.saturating_sub(earlier.state.began));
+        self.state.generation >> 32 != earlier.state.generation >> 32 && age >= W::RETENTION
+    }
+
     #[doc(hidden)]
     #[must_use]
     pub fn try_output(&self) -> Option<Result<Result<W::Output, WorkflowError>, String>> {
         let unreadable = |why| format!("the output of {} cannot be read: {why}", W::NAME);
         Some(match &self.state.end.as_ref()?.result {
-            Ok(json) => from_json(json.as_bytes()).map(Ok).map_err(unreadable),
+            Ok(json) => read_json(json.as_bytes()).map(Ok).map_err(unreadable),
             Err(error) => Ok(Err(error.clone())),
         })
     }
@@ -149,7 +170,7 @@ impl<W> Default for Run<W> {
 
 /// Implements `Entity` and `Takes` like `entity!`, which cannot declare a generic type.
 macro_rules! run_messages {
-    ($($message:ty as $name:literal via $via:ident),+) => {
+    ($($message:ty as $name:expr, via $via:ident);+) => {
         impl<W: Workflow> Entity for Run<W> {
             const NAME: &'static str = W::NAME;
             const VERSION: u64 = 1;
@@ -157,6 +178,7 @@ macro_rules! run_messages {
 
             fn entity_type() -> EntityType {
                 let messages = vec![$(typed::<$message>(MessageType {
+                    has_fallback: run_messages!(@has_fallback $via),
                     show_body: ShowViaSerialize::show_body(&&Tied::<Self, $message>::NEW),
                     ..run_messages!(@$via Tied::<Self, $message>::NEW)
                 })),+];
@@ -172,21 +194,28 @@ macro_rules! run_messages {
             const MESSAGE: &'static str = $name;
             const CHECK_DECODING: fn(&[u8]) -> Result<bool, String> = check_decoding::<$message>;
             const DECODE_WITHOUT: DecodeWithout<$message> = decode_without::<$message>;
+            const REENCODE: Reencode<$message> = reencode;
         })+
     };
+    (@has_fallback handle) => { true };
+    (@has_fallback look) => { false };
     (@handle $tied:expr) => { ViaHandle::message_type(&&&$tied) };
     (@look $tied:expr) => { ViaLook::message_type(&&$tied) };
 }
 
 run_messages!(
-    Start<W::Input> as "Start" via handle,
-    SendSignal as "Signal" via handle,
-    Cancel as "Cancel" via handle,
-    Terminate as "Terminate" via handle,
-    Resume as "Resume" via handle,
-    Await as "Await" via handle,
-    EncodedJobAnswer as "JobEnded" via handle,
-    Replied as "Replied" via handle,
-    RunEnded as "RunEnded" via handle,
-    DescribeRun as "DescribeRun" via look
+    Start<W::Input> as "Start", via handle;
+    SendSignal as "Signal", via handle;
+    Cancel as "Cancel", via handle;
+    Terminate as "Terminate", via handle;
+    Resume as "Resume", via handle;
+    Retry as "Retry", via handle;
+    Await as "Await", via handle;
+    Join as messages::JOIN, via handle;
+    Leave as messages::LEAVE, via handle;
+    EncodedJobAnswer as messages::JOB_ENDED, via handle;
+    Replied as messages::REPLIED, via handle;
+    RunEnded as messages::RUN_ENDED, via handle;
+    DescribeRun as "DescribeRun", via look;
+    ReadProgress as "ReadProgress", via look
 );

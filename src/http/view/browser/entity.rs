@@ -22,7 +22,7 @@ use futures::future::join_all;
 use serde::Deserialize;
 use simpledynamo_actors::{
     entity::payload::Payload,
-    entity::workflow::step_json,
+    entity::workflow::run_row_json,
     flow::{Span, span_id},
 };
 use simpledynamo_data::{frame::Frame, types::StoredEntity, value::database::Database};
@@ -118,9 +118,10 @@ async fn add_tables(
     }
     for table in tables {
         let first = query.from.min(table.rows);
-        let row = |(position, [key, _, value]): (usize, [Frame; 3])| {
+        let row = |(position, [key, version, value]): (usize, [Frame; 3])| {
             let stored = bytes(&value)?;
-            let value = match step_json(&table.name, stored) {
+            let Frame::Int(version) = version else { return Err(BrowseError::unexpected()) };
+            let value = match run_row_json(&table.name, version, stored) {
                 Some(json) => Payload::formatted(&json, stored, PAYLOAD_BYTES_MAX),
                 None => Payload::of_value(stored, PAYLOAD_BYTES_MAX),
             };

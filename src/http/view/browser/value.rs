@@ -18,7 +18,7 @@ use axum::{
     response::Response,
 };
 use serde::{Deserialize, Serialize};
-use simpledynamo_actors::entity::{to_json, workflow::step_json};
+use simpledynamo_actors::entity::{to_json, workflow::run_row_json};
 use simpledynamo_data::{
     entity::{EntitySnapshot, EntityTypes},
     frame::Frame,
@@ -247,12 +247,13 @@ async fn table_rows(
 ) -> Browsed<ValuePage> {
     let row = |(index, [key, version, value]): (usize, [Frame; 3])| {
         let row = bytes(&value)?;
-        let json = to_json(row, ELEMENT_BYTES_MAX).or_else(|| step_json(table, row));
+        let version = integer(Some(version));
+        let json = to_json(row, ELEMENT_BYTES_MAX).or_else(|| run_row_json(table, version?, row));
         let json = json.map(|json| Frame::bulk(json.as_bytes()));
         Ok(ElementRow {
             at: Some(index.to_string()),
             parts: clip(&[key, json.unwrap_or(value)])?,
-            version: integer(Some(version)),
+            version,
             ..ElementRow::default()
         })
     };

@@ -92,7 +92,7 @@ pub(super) fn try_message(
 /// The pause before the next try of a refused message. `None` if it has none.
 pub(super) fn backoff(delivery: DeliveryState, refusal: &HandlerRefusal) -> Option<u64> {
     debug_assert_ne!(refusal.cause, RefusalCause::Full, "a postponement is no failed try");
-    if refusal.cause == RefusalCause::Permanent {
+    if matches!(refusal.cause, RefusalCause::Permanent | RefusalCause::KeyReused) {
         return None;
     }
     BACKOFF.get(usize::try_from(delivery.failures).ok()?).copied()

@@ -98,6 +98,7 @@ pub(super) fn handle(
         RefusalCause::Permanent => true,
         RefusalCause::Failure | RefusalCause::Panic => incoming.is_last_try,
         RefusalCause::Deliberate
+        | RefusalCause::KeyReused
         | RefusalCause::Full
         | RefusalCause::UnknownName { .. }
         | RefusalCause::Undecodable(_) => false,
@@ -110,6 +111,7 @@ pub(super) fn handle(
         // The first failure is the one that the program's author must correct.
         RefusalCause::Failure | RefusalCause::Panic | RefusalCause::Permanent => first,
         RefusalCause::Deliberate
+        | RefusalCause::KeyReused
         | RefusalCause::Full
         | RefusalCause::UnknownName { .. }
         | RefusalCause::Undecodable(_) => second,

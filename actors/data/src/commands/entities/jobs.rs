@@ -7,7 +7,7 @@ use super::{
     delivery::{TryMode, describe, is_decline, stored_message, try_message},
     effects::span_of_write,
     handling::{Incoming, has_fallback, load, store},
-    limits::{Backlog, exceeded_limit},
+    limits::{Backlog, exceeded_limit, exceeded_size},
 };
 use crate::{
     commands::execution::{CommandResult, Execution, Stop},
@@ -195,12 +195,12 @@ pub(super) fn deliver(
     let cancels = |later: &OutgoingMessage| {
         later.to == to && JobRequest::of(later) == Some(JobRequest::Cancel)
     };
-    let tries = match request {
+    let (tries, error) = match request {
         JobRequest::Start { is_answered: false } => return create(exec, &to, body, None, delivery),
         JobRequest::Start { is_answered: true }
             if sender.outbox.iter().any(cancels) && !has_lease(exec, &to)? =>
         {
-            delivery.failures
+            (delivery.failures, Bytes::new())
         }
         JobRequest::Start { is_answered: true } => {
             let answer_to = AnswerTo { database: exec.database()?, message: answer };
@@ -209,12 +209,15 @@ pub(super) fn deliver(
         JobRequest::Cancel => {
             let claimed = take_job(exec, sender, &to)?;
             match exec.within(Database::ZERO, |exec| cancel(exec, &to, claimed))? {
-                Some(tries) => tries,
+                Some(ended) => ended,
                 None => return Ok(()),
             }
         }
     };
-    let answer = close(sender, key, &to, answer_body(&to, JobEnd::Cancelled, b"", tries));
+    // The errors of many jobs must leave room for the answers of the others.
+    let has_room = exceeded_size(sender, exec.value_bytes_max() / 2).is_none();
+    let error = if has_room { &error[..] } else { b"" };
+    let answer = close(sender, key, &to, answer_body(&to, JobEnd::Cancelled, error, tries));
     sender.outbox.extend(answer);
     Ok(())
 }
@@ -225,18 +228,20 @@ fn has_lease(exec: &mut Execution, key: &[u8]) -> Result<bool, Stop> {
     Ok(job.is_some_and(|job| !job.progress.leases.is_empty()))
 }
 
-/// Deletes a job, and returns its tries. A job that has a result, or a try that may still run, stays
-/// and answers later.
+/// Deletes a job, and returns its tries and its last error. A job that has a result, or a try that may
+/// still run, stays and answers later.
 fn cancel(
     exec: &mut Execution,
     key: &[u8],
     claimed: Option<StoredJob>,
-) -> Result<Option<u64>, Stop> {
+) -> Result<Option<(u64, Bytes)>, Stop> {
     // An operator may have deleted the job after a try.
-    let Some(mut job) = claimed.or(load_job(exec, key)?) else { return Ok(Some(1)) };
+    let Some(mut job) = claimed.or(load_job(exec, key)?) else {
+        return Ok(Some((1, Bytes::new())));
+    };
     if job.progress.leases.is_empty() && job.progress.result().is_none() {
         exec.put(key, None)?;
-        return Ok(Some(job.tries));
+        return Ok(Some((job.tries, job.last_error)));
     }
     job.progress.ending.get_or_insert(JobEnding::Cancelled);
     store_job(exec, key, job)?;

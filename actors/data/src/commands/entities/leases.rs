@@ -111,7 +111,8 @@ fn at_job(
     let may_answer = job.progress.leases.is_empty() && !job.is_paused;
     match job.progress.ending.clone() {
         Some(JobEnding::Cancelled) if may_answer => {
-            answer_failure(exec, key, &job, JobEnd::Cancelled, "")?;
+            let error = String::from_utf8_lossy(&job.last_error);
+            answer_failure(exec, key, &job, JobEnd::Cancelled, &error)?;
             exec.put(key, None)?;
         }
         Some(JobEnding::Exhausted(error)) if may_answer => _ = bury_job(exec, key, job, &error)?,
