@@ -2,6 +2,7 @@
 
 use super::{
     Entities, Failure,
+    journals::check_journals,
     observations::{Observation, Observations},
 };
 use crate::api::user_code;
@@ -106,6 +107,9 @@ impl Checks {
         let entities = self.check_invariants(history, &steps, observations)?;
         if let Some(types) = deployed_types {
             check_readable(types, &trace, &entities)?;
+            if !self.allows_dead_letters {
+                check_journals(types, &trace)?;
+            }
         }
         if !self.allows_panics {
             // A run on a stale state may panic and be discarded, so only reported panics count.

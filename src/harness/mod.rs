@@ -35,6 +35,7 @@
 
 mod deploy;
 mod findings;
+mod journals;
 mod observations;
 mod relay;
 mod report;

@@ -95,7 +95,8 @@ impl Workflow for Child {
     }
 }
 
-/// Adds 16 to an account, and 100 more from version 2 on. Version 3 has a bug.
+/// Adds 16 to an account, and in runs from version 2 on 100 more. Version 3 has a bug, and version 5
+/// lacks the guard.
 struct Parent<const VERSION: u64>;
 
 impl<const VERSION: u64> Workflow for Parent<VERSION> {
@@ -109,7 +110,7 @@ impl<const VERSION: u64> Workflow for Parent<VERSION> {
         // The refusal can overtake the reply.
         let (even, odd) = cx.join(add(2), add(3)).await;
         assert_eq!((even?, odd.map_err(|it| it.reason)), (2, Err("odd".to_owned())));
-        if VERSION >= 2 {
+        if cx.first_version >= 2 || VERSION == 5 {
             cx.send::<Account, _>("bonus", "b", Add(100));
         }
         let number = cx.job("double", DOUBLE, &3).await?;
@@ -140,9 +141,23 @@ fn every_step_takes_effect_once_under_faults_and_a_deploy() {
         let runs = all.runs::<Parent<1>>();
         assert!(runs.values().all(|run| run.output() == Some(Ok(14))));
         let sums = ["a", "b"].map(|name| all.get::<Account>(name).sum);
-        sums == [16, 100].map(|each| each * runs.len() as u64)
+        let count = runs.len() as u64;
+        sums[0] == 16 * count && sums[1].is_multiple_of(100) && sums[1] <= 100 * count
     });
     simulation.seeds(2..=3).run().unwrap();
+}
+
+#[test]
+fn a_deploy_is_checked_against_runs_that_have_ended_before_it() {
+    let finish = |new: Simulation| {
+        let mut t = program::<1>().upgrade_to(new).start(1).unwrap();
+        let run = start(&mut t);
+        assert_eq!(t.block_on(run.output()).unwrap(), Ok(Ok(14)));
+        t.roll(Version::New).unwrap();
+        t.finish()
+    };
+    assert_eq!(finish(program::<2>()).unwrap().get::<Account>("b").sum, 0);
+    assert_fails(finish(program::<5>()), &["cannot continue a run", "starts the send \"bonus\""]);
 }
 
 #[test]

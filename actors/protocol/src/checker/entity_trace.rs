@@ -169,7 +169,8 @@ impl HandlerRun {
     }
 
     /// Runs the handler again, with the same message, time and rows, in `state`.
-    pub(super) fn again(&self, state: &EntityState) -> Option<HandlerRun> {
+    #[must_use]
+    pub fn again(&self, state: &EntityState) -> Option<HandlerRun> {
         let (entity, message) = message_type(self.types, &self.key, self.message.as_bytes())?;
         let handling = Handling {
             name: entity::names(&self.key)?.1,
