@@ -41,7 +41,7 @@ pub use own_tasks::Stopping;
 pub(crate) use recorder::{CommandRecorder, OneWayReceivers};
 pub use ring::Ring;
 pub use run_ref::RunRef;
-pub(crate) use run_ref::awaited_outputs;
+pub(crate) use run_ref::{START_WAIT, awaited_outputs};
 pub use tells::{FlushReport, UndeliveredTells};
 pub use topic::{Subscription, SubscriptionError, TopicRef};
 pub use watch::EntityWatch;

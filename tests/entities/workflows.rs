@@ -20,6 +20,8 @@ const DOUBLE: Job<i64, i64> = Job::new("double");
 const GO: Signal<i64> = Signal::new("go");
 
 static IS_FIXED: AtomicBool = AtomicBool::new(false);
+/// The first job with the input 7 fails.
+static HAS_FAILED: AtomicBool = AtomicBool::new(false);
 
 /// Adds a signal to the double of its input. It fails for 0, and panics for 13 until [`IS_FIXED`].
 struct Sum;
@@ -35,6 +37,7 @@ impl Workflow for Sum {
         }
         assert!(number != 13 || IS_FIXED.load(Relaxed), "unlucky{HOSTILE}");
         let doubled = cx.job("twice", DOUBLE, &number).await?;
+        cx.set_progress(&[doubled]);
         Ok(doubled + cx.signal("addend", GO).within(Duration::from_secs(86_400)).await?)
     }
 }
@@ -56,7 +59,12 @@ impl Workflow for Wide {
 
 fn start() -> (LocalNodes, Vec<Ring>) {
     let cluster = LocalNodes::configure(&IDS, "password = \"sesame\"");
-    let double = |number: i64, _: JobCx| async move { Ok::<_, JobError>(2 * number) };
+    let double = |number: i64, _: JobCx| async move {
+        if number == 7 && !HAS_FAILED.swap(true, Relaxed) {
+            return Err(JobError::permanent("closed today"));
+        }
+        Ok(2 * number)
+    };
     let join = |id| {
         let ring = Ring::open(cluster.path("cluster.toml")).unwrap().data_dir(cluster.path("data"));
         ring.with::<Counter>()
@@ -99,13 +107,21 @@ fn listed(cluster: &LocalNodes, options: &str) -> Vec<String> {
 fn a_run_is_started_drawn_signalled_awaited_and_cancelled() {
     let (cluster, _nodes) = start();
     expect(&cluster, "start sum/a -4", 0, &["started; sum/a is running"]);
-    expect(&cluster, "start sum/a 5", 0, &["this input is ignored"]);
+    expect(&cluster, "start sum/a -4", 0, &["has started before"]);
+    expect(&cluster, "start sum/a 5", 1, &["its run has another input"]);
     cluster.until("workflows show sum/a", |text| text.contains("addend"));
     expect(
         &cluster,
         "show sum/a",
         0,
-        &["sum/a: running", "input: -4", "█", "  -8\n", "░", "go: open, time-out due in"],
+        &[
+            "sum/a: running",
+            "input: -4\nprogress: [-8]",
+            "█",
+            "  -8\n",
+            "░",
+            "go: open, time-out due in",
+        ],
     );
     expect(&cluster, "wait sum/a --timeout 1500ms", 1, &["has not ended in time"]);
     expect(&cluster, "signal sum/a go \"text\"", 1, &["REFUSED"]);
@@ -132,7 +148,7 @@ fn a_run_is_started_drawn_signalled_awaited_and_cancelled() {
     for (line, code, error) in [
         ("cancel sum/a", 1, "not open: sum/a has completed"),
         ("signal sum/a go 1", 1, "takes no signal"),
-        ("wait sum/typo", 1, "there is no run"),
+        ("retry sum/a", 1, "only a failed run"),
         ("show sum/typo", 1, "there is no run"),
         ("cancel counter/a", 1, "no running node has a workflow \"counter\""),
         ("list typo", 1, "\"sum\""),
@@ -142,6 +158,28 @@ fn a_run_is_started_drawn_signalled_awaited_and_cancelled() {
     ] {
         expect(&cluster, line, code, &[error]);
     }
+}
+
+#[test]
+fn a_failed_run_is_retried_and_reports_its_progress() {
+    let (cluster, nodes) = start();
+    let run = nodes[0].workflow::<Sum>("flaky");
+    expect(&cluster, "start sum/flaky 7 --wait", 1, &["closed today"]);
+    expect(&cluster, "show sum/flaky", 0, &["closed today; tries: 1", "workflows retry sum/flaky"]);
+    assert_eq!(runtime().block_on(run.progress::<[i64; 1]>()), Ok(None));
+    expect(&cluster, "retry sum/flaky", 0, &["retried; sum/flaky is running"]);
+    expect(&cluster, "signal sum/flaky go 1", 0, &[]);
+    assert_eq!(runtime().block_on(run.output()), Ok(Ok(15)));
+    assert_eq!(runtime().block_on(run.progress()), Ok(Some([14])));
+    assert_eq!(runtime().block_on(run.retry()), Ok(false));
+}
+
+#[test]
+#[ignore = "long tier"]
+fn a_wait_for_a_run_that_never_starts_ends() {
+    let (cluster, _nodes) = start();
+    expect(&cluster, "wait sum/typo", 1, &["there is no run"]);
+    expect(&cluster, "cancel sum/typo", 1, &["has not started"]);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use super::{RunKey, no_run, status_name};
 use crate::{
+    api::START_WAIT,
     cli::{
         Failure,
         client::Reply,
@@ -82,8 +83,7 @@ async fn report(cluster: &Cluster, run: &RunKey, done: &str) {
 
 pub(super) async fn start(cluster: &Cluster, run: &RunKey, input: &str) -> Result<(), Failure> {
     let is_new = call(cluster, run, &["Start", input]).await?;
-    let done =
-        if is_new { "started" } else { "the key already has a run, so this input is ignored" };
+    let done = if is_new { "started" } else { "the run has started before" };
     report(cluster, run, done).await;
     Ok(())
 }
@@ -108,10 +108,35 @@ pub(super) async fn signal(
 /// Sends a message without fields, which only an open run takes.
 pub(super) async fn order(cluster: &Cluster, run: &RunKey, message: &str) -> Result<(), Failure> {
     if !call(cluster, run, &[message]).await? {
-        let status = status_line(run, &summary(cluster, run).await?);
-        return Err(Failure::new(format!("the run is not open: {status}")));
+        let summary = started(cluster, run).await?;
+        let is_open = summary.began.is_some() && summary.ended.is_none();
+        if !is_open || !call(cluster, run, &[message]).await? {
+            let status = status_line(run, &summary);
+            return Err(Failure::new(format!("the run is not open: {status}")));
+        }
     }
     report(cluster, run, "done").await;
+    Ok(())
+}
+
+/// Waits briefly for a run's start, which may still be in the outbox of a handler.
+async fn started(cluster: &Cluster, run: &RunKey) -> Result<RunSummary, Failure> {
+    let began = Instant::now();
+    loop {
+        let summary = summary(cluster, run).await?;
+        if summary.began.is_some() || began.elapsed() >= START_WAIT {
+            return Ok(summary);
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+}
+
+pub(super) async fn retry(cluster: &Cluster, run: &RunKey) -> Result<(), Failure> {
+    if !call(cluster, run, &["Retry"]).await? {
+        let status = status_line(run, &summary(cluster, run).await?);
+        return Err(Failure::new(format!("only a failed run can be retried: {status}")));
+    }
+    report(cluster, run, "retried").await;
     Ok(())
 }
 
@@ -133,6 +158,7 @@ async fn end_of(cluster: &Cluster, run: &RunKey) -> Result<RunState, Failure> {
     let mut seen = None;
     let mut cause = None;
     let mut outage: Option<Instant> = None;
+    let mut start_deadline = Some(Instant::now() + START_WAIT);
     loop {
         let reply = watch(cluster, run, seen).await.and_then(|reply| match &reply {
             Reply::Error(text)
@@ -168,11 +194,16 @@ async fn end_of(cluster: &Cluster, run: &RunKey) -> Result<RunState, Failure> {
         if summary.ended.is_some() {
             return Ok(state);
         } else if summary.began.is_none() {
-            return Err(no_run(run));
+            if start_deadline.is_none_or(|deadline| Instant::now() >= deadline) {
+                return Err(no_run(run));
+            }
+            sleep(RETRY_PAUSE).await;
+            continue;
         } else if summary.error.is_some() && summary.error != cause {
             out::note(format!("the wait continues: {}", status_line(run, &summary)));
         }
         seen = Some(version);
+        start_deadline = None;
         cause = summary.error;
     }
 }

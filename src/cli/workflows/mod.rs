@@ -27,7 +27,8 @@ Examples:
   dynamo workflows signal checkout/7 shipped '\"parcel-1\"'
   dynamo workflows wait checkout/7                   prints the output
   dynamo workflows list --status stuck
-  dynamo workflows show checkout/7                   draws the steps on a time line";
+  dynamo workflows show checkout/7                   draws the steps on a time line
+  dynamo workflows retry checkout/7                  goes on from the failed step";
 
 #[derive(Args, Debug)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -51,7 +52,7 @@ enum WorkflowsAction {
         #[arg(long)]
         json: bool,
     },
-    /// Start a run, unless its key has one.
+    /// Start a run, unless its key has one; exit code 1 if that one has another input.
     Start {
         #[arg(value_name = "WORKFLOW/KEY", help = RUN_HELP)]
         run: RunKey,
@@ -92,6 +93,8 @@ enum WorkflowsAction {
     Terminate(OneRun),
     /// Replay a stuck run now, after a fix. It also continues by itself.
     Resume(OneRun),
+    /// Reopen a failed run at its failed step. Successful steps keep their results.
+    Retry(OneRun),
 }
 
 const RUN_HELP: &str = "The run: the name of its workflow, a slash, and its key";
@@ -136,13 +139,13 @@ fn no_run(run: &RunKey) -> Failure {
 
 impl WorkflowsAction {
     fn workflow(&self) -> Option<&String> {
-        use WorkflowsAction::{Cancel, List, Resume, Show, Signal, Start, Terminate, Wait};
+        use WorkflowsAction::{Cancel, List, Resume, Retry, Show, Signal, Start, Terminate, Wait};
         match self {
             List(arguments) => arguments.workflow.as_ref(),
             Show { run, .. } | Start { run, .. } | Wait { run, .. } | Signal { run, .. } => {
                 Some(&run.workflow)
             }
-            Cancel(one) | Terminate(one) | Resume(one) => Some(&one.run.workflow),
+            Cancel(one) | Terminate(one) | Resume(one) | Retry(one) => Some(&one.run.workflow),
         }
     }
 }
@@ -175,6 +178,7 @@ pub(super) async fn run(
         WorkflowsAction::Cancel(one) => control::order(cluster, &one.run, "Cancel").await,
         WorkflowsAction::Terminate(one) => control::order(cluster, &one.run, "Terminate").await,
         WorkflowsAction::Resume(one) => control::order(cluster, &one.run, "Resume").await,
+        WorkflowsAction::Retry(one) => control::retry(cluster, &one.run).await,
     }
 }
 

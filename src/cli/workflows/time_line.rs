@@ -43,6 +43,9 @@ pub(super) async fn run(views: &ViewClient<'_>, key: &RunKey, json: bool) -> Res
     if run.steps.iter().any(|step| step.ended.is_none() && is_tried(step)) {
         out::hint(&format!("`dynamo entities show {key}` has the tries and errors of open steps"));
     }
+    if run.can_retry {
+        out::hint(&format!("`dynamo workflows retry {key}` goes on from the failed step"));
+    }
     Ok(())
 }
 
@@ -60,6 +63,7 @@ fn facts(key: &RunKey, run: &RunDescription) -> Vec<String> {
     let error = if run.status == RunStatus::Stuck { "cause" } else { "error" };
     let parts = [
         ("input", &run.input),
+        ("progress", &run.progress),
         ("output", &run.output),
         (error, &run.error),
         ("signals that wait for a step", &signals),
@@ -91,11 +95,14 @@ fn outcome(step: &StepDescription, now: u64) -> String {
             step.result.clone().filter(|it| it != "null").unwrap_or("done".to_owned())
         }
         _ if step.is_dropped => "dropped".to_owned(),
+        _ if step.is_unsent => "not sent yet".to_owned(),
         (_, _, Some(at)) if step.kind == StepKind::Sleep => format!("open, {}", due(at, now)),
         (_, _, Some(at)) => format!("open, time-out {}", due(at, now)),
         (_, _, None) => "open".to_owned(),
     };
-    one_line(&(target + &state))
+    let tries = step.tries.filter(|tries| *tries > 0).map(|tries| format!("; tries: {tries}"));
+    let last_error = step.last_error.as_ref().map(|error| format!(", last error: {error}"));
+    one_line(&[target, state, tries.unwrap_or_default(), last_error.unwrap_or_default()].concat())
 }
 
 fn chart(run: &RunDescription) -> Vec<String> {

@@ -81,8 +81,11 @@ export interface Step {
   ended: number | null;
   deadline: number | null;
   is_dropped: boolean;
+  is_unsent: boolean;
   result: string | null;
   error: string | null;
+  tries: number | null;
+  last_error: string | null;
 }
 
 export interface StepsPage extends RunSummary {
@@ -90,7 +93,9 @@ export interface StepsPage extends RunSummary {
   now: number;
   input: string | null;
   output: string | null;
+  progress: string | null;
   is_cancel_requested: boolean;
+  can_retry: boolean;
   waiting_signals: string[];
   step_count: number;
   steps: Step[];

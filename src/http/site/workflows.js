@@ -32,10 +32,11 @@ const table = (label, titles, rows) => el("div", { class: "scroll list", tabinde
  * @param {Step} step
  * @returns {[string, Node | string]} The class of its bar, and its outcome in words.
  */
-function outcome({ kind, ended, deadline, is_dropped, result, error }) {
+function outcome({ kind, ended, deadline, is_dropped, is_unsent, result, error, tries, last_error }) {
   if (ended !== null && error === null) return ["done", result === null || result === "null" ? "done" : data(result)];
   if (is_dropped) return ["dropped", "dropped"];
-  if (error !== null) return ["failed", reason(error)];
+  if (error !== null) return ["failed", reason(`${error}${tries ? `; tries: ${tries}` : ""}${last_error ? `, last error: ${last_error}` : ""}`)];
+  if (is_unsent) return ["open", "not sent yet"];
   return ["open", deadline === null ? "open" : `open, ${kind === "sleep" ? "until" : "time-out at"} ${time(deadline)} UTC`];
 }
 
@@ -73,8 +74,10 @@ function runPage(run, key) {
     ["Status", `${run.status}${isOpen && run.is_cancel_requested ? ", cancelling" : ""}`],
     ["Began", run.began === null ? null : `${time(run.began)} UTC, version ${run.version}`],
     ["Input", run.input && data(run.input)],
+    ["Progress", run.progress && data(run.progress)],
     ["Output", run.output && data(run.output)],
     [run.status === "stuck" ? "Cause" : "Error", run.error && reason(run.error)],
+    ["To go on from the failed step", run.can_retry ? code("dynamo workflows retry WORKFLOW/KEY") : null],
     ["Signals that wait for a step", text(run.waiting_signals.join(", "))],
     ["Steps", number(run.step_count)],
   ];
