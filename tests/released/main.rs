@@ -15,6 +15,8 @@ macro_rules! archive_tests {
     };
 }
 
+#[path = "be9d2d7/booking.rs"]
+mod booking;
 mod catalog;
 mod chunks;
 #[path = "cc77e06/counter.rs"]
@@ -29,6 +31,7 @@ mod entities;
 mod examples;
 mod idempotency;
 mod job_leases;
+mod journals;
 mod key_groups;
 #[path = "fb8c22a/market.rs"]
 mod market;
