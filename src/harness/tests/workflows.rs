@@ -179,6 +179,28 @@ fn waiting_for_an_output_skips_a_sleep_of_a_day() {
 }
 
 #[test]
+fn a_hash_map_that_a_run_passes_on_is_deterministic() {
+    type Prices = std::collections::HashMap<u64, u64>;
+    const COPY: Job<Prices, Prices> = Job::new("copy");
+    struct Copies;
+    impl Workflow for Copies {
+        const NAME: &str = "copies";
+        type Input = ();
+        type Output = usize;
+
+        async fn run(cx: WorkflowCx, (): ()) -> Result<usize, WorkflowError> {
+            let prices = cx.job("fetch", COPY, &(0..8).map(|it| (it, it)).collect()).await?;
+            Ok(cx.job("save", COPY, &prices).await?.len())
+        }
+    }
+    let simulation = Simulation::new().workflow::<Copies>().worker(COPY, async |it, _| Ok(it));
+    let mut t = simulation.start(1).unwrap();
+    let run = t.ring(5554).workflow::<Copies>("c");
+    t.block_on(run.start(())).unwrap().unwrap();
+    assert_eq!(t.finish().unwrap().runs::<Copies>()["c"].output(), Some(Ok(8)));
+}
+
+#[test]
 fn a_cancellation_reaches_the_child() {
     let mut t = program::<1>().start(1).unwrap();
     let run = start(&mut t);

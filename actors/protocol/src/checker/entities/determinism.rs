@@ -36,7 +36,10 @@ fn unordered(run: &HandlerRun) -> [Vec<u8>; 4] {
     let reply = run.reply.as_deref().unwrap_or_else(|why| why.as_bytes());
     let caused = run.caused.iter().flat_map(|it| it.to.iter().chain(&it.body).copied());
     let rows = run.changes.rows().flat_map(|(_, key, row)| [Some(key), row]).flatten();
-    let rows = rows.flat_map(|bytes| bytes.iter().copied());
+    // The journal of a workflow has hashes of the order, and each replay checks it instead.
+    let message = message_type(run.types, &run.key, run.message.as_bytes());
+    let is_journal = message.is_some_and(|(_, message)| message.has_fallback);
+    let rows = rows.take_while(|_| !is_journal).flat_map(|bytes| bytes.iter().copied());
     let state = run.after.as_deref().unwrap_or_default();
     let mut results = [reply.to_vec(), state.to_vec(), caused.collect(), rows.collect()];
     results.iter_mut().for_each(|bytes| bytes.sort_unstable());
