@@ -10,7 +10,7 @@ use super::{
     journal::Journal,
     messages::{Await, Retry},
     progress::Trigger,
-    step_record::{Matching, Place, ReleaseKind, StepKind, StepRecord},
+    step_record::{Matching, Place, ReleaseKind, StepKind, StepRecord, StopReason},
 };
 use crate::entity::{Cx, Handle, Loaded};
 use simpledynamo_data::entity::jobs;
@@ -77,6 +77,10 @@ impl<W: Workflow> Run<W> {
                         step.target = jobs::key_of_retry(&step.target, retries);
                     }
                 }
+                if step.after > kept {
+                    // Only a result that the retry takes back has led to this step.
+                    step.matching = Matching::Removed;
+                }
                 step.meets_cancellation = false;
                 step.stop = None;
                 step.release = None;
@@ -99,6 +103,11 @@ fn is_undone(step: &StepRecord, kept: Place) -> bool {
         && step.release.is_none_or(|release| release.after > kept)
 }
 
+/// Whether the step was dropped before it could have an effect, as `buffered` does after an error.
+fn is_void(step: &StepRecord) -> bool {
+    step.is_stopped_as(StopReason::Dropped) && step.error().is_some_and(|error| !error.may_have_run)
+}
+
 /// Returns the place of the last result that a retry keeps, or why an ended run has no retry.
 /// `retried` is the step of a parent that is being retried itself.
 pub(super) fn last_kept_place(
@@ -118,10 +127,11 @@ pub(super) fn last_kept_place(
     let last = taken().max_by_key(|it| it.0).filter(|(_, step)| step.error().is_some());
     let last = last.filter(|_| error.kind != WorkflowErrorKind::Cancelled);
     let (failed, _) = same.or(last).ok_or("it has not returned the error of a step")?;
-    if let Some(later) = journal.steps.iter().find(|step| step.after >= failed) {
+    let begun = || journal.steps.iter().filter(|step| !is_void(step));
+    if let Some(later) = begun().find(|step| step.after >= failed) {
         return Err(format!("its step {:?} began after the error", later.name));
     }
-    let kept = journal.steps.iter().map(|step| step.after).max().unwrap_or(0);
+    let kept = begun().map(|step| step.after).max().unwrap_or(0);
     for step in journal.steps.iter().filter(|step| is_undone(step, kept)) {
         let name = &step.name;
         if step.pending_stop().is_some() || step.is_given_up() {

@@ -5,7 +5,7 @@ use super::{
     *,
 };
 use crate::entity::workflow::messages::{Join, Retry, RunEnded};
-use futures::future::try_join_all;
+use futures::{StreamExt, TryStreamExt, future::try_join_all, stream};
 
 #[track_caller]
 fn assert_refused<W: Workflow<Input = u64, Output = Vec<u64>>>(t: &mut Test<W>, part: &str) {
@@ -127,4 +127,19 @@ fn a_retry_waits_for_the_answer_of_a_child_that_was_given_up() {
     let step = Some(StepId { generation: t.run.state.state.generation, index: 0 });
     t.handle(RunEnded { step, key: "child".to_owned(), result: Err("late".into()) });
     assert!(t.handle(Retry).sent::<Run<Parent>, Join>()[0].1.is_retry);
+}
+
+#[test]
+fn a_step_that_was_dropped_unsent_does_not_prevent_a_retry() {
+    workflow!(Buffered, |cx, _| {
+        let jobs = stream::iter(1..=3).map(|it| cx.job("part", WORK, &it));
+        jobs.buffered(2).try_collect().await
+    });
+    let mut t = Test::<Buffered>::start(0);
+    t.fail(2);
+    t.finish([1]);
+    assert_eq!((t.steps().len(), t.started()), (3, vec![1, 2]));
+    t.handle(Retry);
+    t.finish([3, 2]);
+    assert_eq!((t.started(), t.output()), (vec![1, 2, 2, 3], Ok(vec![10, 20, 30])));
 }
