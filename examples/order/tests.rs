@@ -51,7 +51,7 @@ fn simulation<W: Workflow>() -> Simulation {
         })
 }
 
-/// The next version adds a step before all others, which open runs then take late.
+/// The next version adds a step before all others, and spares the open runs.
 struct WithFraudCheck;
 
 impl Workflow for WithFraudCheck {
@@ -61,7 +61,9 @@ impl Workflow for WithFraudCheck {
     type Output = String;
 
     async fn run(cx: WorkflowCx, order: Order) -> Result<String, WorkflowError> {
-        cx.shielded().sleep("fraud check", ms(200)).await?;
+        if cx.first_version >= 2 {
+            cx.shielded().sleep("fraud check", ms(200)).await?;
+        }
         Checkout::run(cx, order).await
     }
 }

@@ -39,6 +39,8 @@ scenes! {
     a_backlog_of_signals_is_passed_on: a_backlog_exceeds_the_outbox, quick, long;
 }
 
+const RUNS_PER_SESSION: usize = 4;
+
 thread_local! {
     /// The ids of the jobs of each step of each run.
     static JOBS: RefCell<BTreeMap<(String, u64), BTreeSet<String>>> = RefCell::default();
@@ -66,20 +68,24 @@ fn generated_runs(seed: u64) -> Result<(), Failure> {
         None => program::<1>(),
     };
     let session = move |ring: simpledynamo::Ring, mut rng: Rng| async move {
-        let key = rng.any().to_string();
-        let run = ring.workflow::<Generated<1, false>>(&key);
-        run.start(Program::generate(&key, &mut rng, 2, edit)).await?;
-        for value in 0..rng.below(3) {
-            sleep(ms(rng.below(400))).await;
-            run.signal(EVENT, value).await?;
-        }
-        if rng.chance(200) {
-            run.cancel().await?;
+        // Some runs precede the deploy, and some follow it.
+        for _ in 0..RUNS_PER_SESSION {
+            let key = rng.any().to_string();
+            let run = ring.workflow::<Generated<1, false>>(&key);
+            run.start(Program::generate(&key, &mut rng, 2, edit)).await?;
+            for value in 0..rng.below(3) {
+                sleep(ms(rng.below(400))).await;
+                run.signal(EVENT, value).await?;
+            }
+            if rng.chance(200) {
+                run.cancel().await?;
+            }
+            sleep(ms(2_500)).await;
         }
         Ok(())
     };
     JOBS.take();
-    let simulation = simulation.sessions(3, session).at_end("each effect happens once", |all| {
+    let simulation = simulation.sessions(2, session).at_end("each effect happens once", |all| {
         let is_once = |Ledger(steps): &Ledger| BTreeSet::from_iter(steps).len() == steps.len();
         let runs = all.runs::<Generated<1, false>>();
         assert!(runs.len() >= 3 && runs.values().all(|run| run.status() != RunStatus::Running));
@@ -95,7 +101,7 @@ fn generated_runs(seed: u64) -> Result<(), Failure> {
 fn generated_workflows_have_each_effect_once_under_faults() {
     let number = |name| std::env::var(name).ok().map(|it| it.parse::<u64>().unwrap());
     let first = number("FROM").unwrap_or(0);
-    let seeds = first..first + number("COUNT").unwrap_or(seeds::by_scale(6, 300));
+    let seeds = first..first + number("COUNT").unwrap_or(seeds::by_scale(4, 300));
     let failures = seeds.filter_map(|seed| Some((seed, generated_runs(seed).err()?.text)));
     assert_eq!(Vec::from_iter(failures.take(3)), []);
 }

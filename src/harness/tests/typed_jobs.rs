@@ -154,7 +154,7 @@ fn a_job_that_is_cancelled_in_the_outbox_never_runs() {
 
 #[test]
 fn a_cancelled_job_gets_no_further_try_and_answers_with_a_late_result() {
-    let cancelled = Err((Cancelled, String::new(), 1));
+    let cancelled = Err((Cancelled, "429".to_owned(), 1));
     for (plan, answer) in
         [(Plan::AskForLaterTry, cancelled), (Plan::SucceedAfter(1_000), Ok("try 1".into()))]
     {
